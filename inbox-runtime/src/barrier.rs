@@ -24,6 +24,7 @@ use crate::db::{
     RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
 };
 use crate::observe::{AlertKind, Alerts};
+use crate::task::spawn;
 use crate::wording::list;
 
 /// A wait this long raises an alert, and may mean that the server is no longer the primary.
@@ -143,7 +144,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
         let (done, is_done) = oneshot::channel();
         let mut arrivals = self.arrivals();
         if arrivals.is_none() {
-            tokio::spawn(Arc::clone(self).run());
+            spawn(Arc::clone(self).run());
         }
         arrivals.get_or_insert_default().push(Ticket {
             records,
@@ -204,7 +205,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
     }
 
     async fn poll(&self) -> sqlx::Result<Replication> {
-        let mut conn = ConnectionGuard::new(self.pool.acquire().await?);
+        let mut conn = ConnectionGuard::acquire(&self.pool).await?;
         let replication = Db::replication(&mut conn.conn, self.session_config.statements()).await?;
         conn.done();
         Ok(replication)

@@ -1,15 +1,15 @@
 //! Helpers that put a timeout on every use of a connection, and close connections that are left in an unknown state.
 
 use std::io;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(crate) use crate::db::ConnectionGuard;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::driver;
 use sqlx::{Connection as _, Database, Pool};
 
-use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Session, SessionConfig};
+use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
 
 /// The timeout for the inbox's own statements. A claim adds its lock wait to this, and COMMIT has its own timeout.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
@@ -22,32 +22,47 @@ pub(crate) const MAX_INSERT_BYTES: usize = 1 << 20;
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
 
 /// Runs statements with a timeout. A timeout is reported as a lost connection, which the caller must close.
-pub(crate) async fn with_timeout<T>(
+pub(crate) fn with_timeout<'a, T: 'a>(
     limit: Duration,
     what: &'static str,
-    statements: impl Future<Output = Result<T, sqlx::Error>>,
-) -> Result<T, sqlx::Error> {
+    statements: impl Future<Output = sqlx::Result<T>> + Send + 'a,
+) -> impl Future<Output = sqlx::Result<T>> + Send + 'a {
+    with_timeout_unboxed(limit, what, statements.boxed())
+}
+
+/// Like [`with_timeout`], but saves an allocation at the cost of [compile time](crate::task). Use it only for the
+/// statements of a successful delivery.
+pub(crate) async fn with_timeout_unboxed<T>(
+    limit: Duration,
+    what: &'static str,
+    statements: impl Future<Output = sqlx::Result<T>>,
+) -> sqlx::Result<T> {
     let result = tokio::time::timeout(limit, statements).await;
     result.unwrap_or_else(|_| Err(timed_out(what)))
 }
 
 /// Runs queries in a transaction. A query with parameters is two requests, which a pooler could otherwise send to
 /// different sessions.
-pub(crate) async fn read<'a, Db: InboxDatabase, T>(
-    pool: &Pool<Db>,
+#[inline(never)] // See `precompiled`.
+pub(crate) fn read<'a, Db: InboxDatabase, T: Send + 'a>(
+    pool: &'a Pool<Db>,
     statements: &'a Db::Statements,
     // The double reference tells the compiler that the borrowed statements outlive the future.
     queries: impl for<'c> FnOnce(
         &'c mut Db::Connection,
         &'c &'a Db::Statements,
-    ) -> BoxFuture<'c, sqlx::Result<T>>,
-) -> sqlx::Result<T> {
-    let mut conn = ConnectionGuard::new(pool.acquire().await?);
-    let mut reading = conn.conn.begin().await?;
-    let result = queries(&mut reading, &statements).await?;
-    reading.rollback().await?;
-    conn.done();
-    Ok(result)
+    ) -> BoxFuture<'c, sqlx::Result<T>>
+    + Send
+    + 'a,
+) -> BoxFuture<'a, sqlx::Result<T>> {
+    Box::pin(async move {
+        let mut conn = ConnectionGuard::acquire(pool).await?;
+        let mut reading = conn.conn.begin().boxed().await?;
+        let result = queries(&mut reading, &statements).await?;
+        reading.rollback().boxed().await?;
+        conn.done();
+        Ok(result)
+    })
 }
 
 /// Reads the records of all consumers.
@@ -55,10 +70,10 @@ pub(crate) async fn read_consumers<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
 ) -> sqlx::Result<Vec<ConsumerRow>> {
-    let reading = read(pool, statements, |conn, statements| {
+    read(pool, statements, |conn, statements| {
         Box::pin(async move { ConsumerRows::<Db>::new(conn, *statements).all().await })
-    });
-    Box::pin(reading).await
+    })
+    .await
 }
 
 /// A connection for statements that need no transaction. It is closed unless [`finish`](Self::finish) succeeds.
@@ -70,7 +85,7 @@ pub(crate) struct Checkout<Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> Checkout<Db> {
     pub(crate) async fn new(pool: &Pool<Db>, statements: &Db::Statements) -> sqlx::Result<Self> {
-        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+        let mut conn = ConnectionGuard::acquire(pool).await?;
         let is_pinned = Db::is_behind_pooler(statements);
         if is_pinned {
             driver::begin::<Db>(&mut conn.conn, None).await?;
@@ -88,39 +103,6 @@ impl<Db: InboxDatabase> Checkout<Db> {
         }
         self.conn.done();
         Ok(())
-    }
-}
-
-/// Returns the session in `kept`, or opens a new one.
-pub(crate) async fn reuse_or_open<Db: InboxDatabase>(
-    kept: &mut Option<Session<Db>>,
-    pool: &Pool<Db>,
-    session_config: &Arc<SessionConfig<Db>>,
-) -> sqlx::Result<Session<Db>> {
-    if let Some(session) = kept.take() {
-        return Ok(session);
-    }
-    let opening = Session::open(pool, Arc::clone(session_config));
-    with_timeout(
-        STATEMENT_LIMIT,
-        "taking a connection from the pool",
-        opening,
-    )
-    .await
-}
-
-/// Rolls back and returns the session. If the rollback fails, closes the session, which has the same effect.
-pub(crate) async fn rolled_back<Db: InboxDatabase>(
-    mut session: Session<Db>,
-) -> Option<Session<Db>> {
-    let result = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
-    result.is_ok().then_some(session)
-}
-
-/// Returns a session's connection to the pool.
-pub(crate) async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
-    if let Some(session) = session {
-        let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
     }
 }
 

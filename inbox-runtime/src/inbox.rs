@@ -21,6 +21,7 @@ use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
 use crate::process::Registered;
 use crate::stored::{Leaser, Poller, listen, run_store};
+use crate::task::spawn;
 
 /// A service's message processor, which receives messages from sources and runs their handlers.
 ///
@@ -251,7 +252,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
 
     #[inline(never)] // See `precompiled`.
     pub(crate) fn spawn(self) -> JoinHandle<ShutdownReport> {
-        tokio::spawn(self.run())
+        spawn(self.run())
     }
 
     async fn run(self) -> ShutdownReport {
@@ -262,11 +263,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
         if !self.handlers.is_empty() {
             let routes = self.routes().into_iter();
             tasks.extend([
-                tokio::spawn(Leaser::new(Arc::clone(dispatcher), routes).run()),
-                tokio::spawn(run_store(Arc::clone(dispatcher), self.arrivals)),
+                spawn(Leaser::new(Arc::clone(dispatcher), routes).run()),
+                spawn(run_store(Arc::clone(dispatcher), self.arrivals)),
             ]);
-            tasks.extend(self.poller.map(|poller| tokio::spawn(poller.run())));
-            let worker = |number| tokio::spawn(run_worker(Arc::clone(dispatcher), number));
+            tasks.extend(self.poller.map(|poller| spawn(poller.run())));
+            let worker = |number| spawn(run_worker(Arc::clone(dispatcher), number));
             workers.extend((0..dispatcher.queue.workers()).map(worker));
         }
         if self.receivers.is_empty() && !workers.is_empty() {
@@ -275,24 +276,23 @@ impl<Db: InboxDatabase> Inbox<Db> {
             );
         }
         if cx.settings.listen_notify {
-            tasks.push(tokio::spawn(listen(Arc::clone(dispatcher))));
+            tasks.push(spawn(listen(Arc::clone(dispatcher))));
         }
         for receiver in self.receivers {
-            tasks.push(tokio::spawn(receiver.run(Arc::clone(dispatcher))));
+            tasks.push(spawn(receiver.run(Arc::clone(dispatcher))));
         }
-        tasks.push(tokio::spawn(Arc::clone(&cx.barrier).watch(cx.stop.clone())));
+        tasks.push(spawn(Arc::clone(&cx.barrier).watch(cx.stop.clone())));
         let handlers_ended = CancellationToken::new();
         tasks.extend(
-            self.relay.map(|relay| {
-                tokio::spawn(relay.run(Arc::clone(dispatcher), handlers_ended.clone()))
-            }),
+            self.relay
+                .map(|relay| spawn(relay.run(Arc::clone(dispatcher), handlers_ended.clone()))),
         );
-        tasks.push(tokio::spawn(self.records.run(Arc::clone(cx))));
-        tasks.push(tokio::spawn(nodes::watch(Arc::clone(cx))));
-        tasks.extend(self.purge.map(|purge| tokio::spawn(purge.run())));
+        tasks.push(spawn(self.records.run(Arc::clone(cx))));
+        tasks.push(spawn(nodes::watch(Arc::clone(cx))));
+        tasks.extend(self.purge.map(|purge| spawn(purge.run())));
         tasks.extend(
             self.reporter
-                .map(|reporter| tokio::spawn(reporter.run(handlers_ended.clone()))),
+                .map(|reporter| spawn(reporter.run(handlers_ended.clone()))),
         );
         let mut ending = pin!(async {
             let mut aborted = 0;

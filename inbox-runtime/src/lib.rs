@@ -140,6 +140,7 @@ mod serde_time;
 mod settings;
 mod signal;
 mod stored;
+mod task;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod wording;

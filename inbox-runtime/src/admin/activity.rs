@@ -160,7 +160,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             let is_paused = paused.iter().any(|it| it.name == name);
             let (load, mut trend) = (
                 consumer.load(is_paused),
-                trends.remove(name).unwrap_or_default(),
+                trends.swap_remove(name).unwrap_or_default(),
             );
             trend.observe(now, load);
             let state = if is_paused {

@@ -341,8 +341,7 @@ pub(super) fn stopped_with<'r>(consumer: &str, running: &[&'r ProcessReport]) ->
             stopped.extend(
                 report
                     .subscriptions_to(source)
-                    .iter()
-                    .map(|(name, _)| *name),
+                    .map(|it| it.consumer.as_str()),
             );
         }
     }
@@ -354,8 +353,11 @@ pub(super) fn stopped_with<'r>(consumer: &str, running: &[&'r ProcessReport]) ->
 pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
     let mut readers = BTreeSet::new();
     for report in running {
-        let queues = report.queues.iter();
-        readers.extend(queues.map(|(source, queue)| (queue, report.subscriptions_to(source))));
+        for (source, queue) in &report.queues {
+            let subscriptions = report.subscriptions_to(source);
+            let taken = subscriptions.map(|it| (it.consumer.as_str(), it.message_type.as_deref()));
+            readers.insert((queue, BTreeSet::from_iter(taken)));
+        }
     }
     let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
     for (queue, own) in &readers {

@@ -4,6 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use inbox_core::__internal::Isolation;
 use inbox_core::schema::Tables;
 use sqlx::Pool;
@@ -23,6 +25,8 @@ use crate::observe::Clock;
 
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+
+const AUDIT_LOG: &str = "the audit log";
 
 /// How long the server keeps an idle transaction open, in case its client is gone.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
@@ -117,7 +121,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             behind_pooler: Db::HAS_POOLER_MODE,
             waits_for_standbys: false,
         };
-        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+        let mut conn = ConnectionGuard::acquire(&pool).await?;
         let inspecting = Db::inspect(&mut conn.conn, tables, &options);
         let inspection = match without_statement_cache(inspecting).await {
             // The connection does not match the configuration.
@@ -197,7 +201,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                 .push(Finding::warning(advice.to_string())),
             checked => checked?,
         }
-        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+        let mut conn = ConnectionGuard::acquire(pool).await?;
         let failover = match Db::check_failover(&mut conn.conn, &inspection.statements).await {
             Err(sqlx::Error::Database(error)) => {
                 Some(Finding::failover_not_checked(error.message()))
@@ -237,11 +241,23 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     /// Writes an audit entry, runs `work`, and adds the result. If the entry cannot be written, `work` does not run.
-    pub(super) async fn audited<T>(
+    #[inline(never)] // See `precompiled`.
+    pub(super) fn audited<'a, T: Send + 'a>(
+        &'a self,
+        by: &'a str,
+        action: String,
+        work: impl Future<Output = Result<T, AdminError>> + Send + 'a,
+        summary: fn(&T) -> String,
+    ) -> BoxFuture<'a, Result<T, AdminError>> {
+        self.audited_boxed(by, action, work.boxed(), summary)
+            .boxed()
+    }
+
+    async fn audited_boxed<T>(
         &self,
         by: &str,
         action: String,
-        work: impl Future<Output = Result<T, AdminError>>,
+        work: BoxFuture<'_, Result<T, AdminError>>,
         summary: fn(&T) -> String,
     ) -> Result<T, AdminError> {
         check_name(by)?;
@@ -249,39 +265,44 @@ impl<Db: InboxDatabase> Admin<Db> {
             &format!("{:032x}", fastrand::u128(..)),
             &FailureText::new(action),
         );
-        let (subject, statements) = ("the audit log", self.statements());
-        self.write(subject, |session, _| {
-            Box::pin(async move {
-                AuditRows::<Db>::new(session.tx(), statements)
-                    .start(id, by, action.as_str())
-                    .await
-            })
-        })
-        .await?;
+        self.record_start(id, by, action.as_str()).await?;
         let outcome = work.await;
-        let result = &match &outcome {
+        let result = match &outcome {
             Ok(value) => FailureText::new(summary(value)),
             Err(error) => FailureText::of_error(error),
         };
-        tracing::info!(
-            by,
-            action = action.as_str(),
-            result = result.as_str(),
-            "an admin action finished"
-        );
-        let finishing = self.write(subject, |session, _| {
+        self.record_result(id, by, action.as_str(), result.as_str())
+            .await;
+        outcome
+    }
+
+    async fn record_start(&self, id: &str, by: &str, action: &str) -> Result<(), AdminError> {
+        let statements = self.statements();
+        self.write(AUDIT_LOG, |session, _| {
             Box::pin(async move {
                 AuditRows::<Db>::new(session.tx(), statements)
-                    .finish(id, result.as_str())
+                    .start(id, by, action)
+                    .await
+            })
+        })
+        .await
+    }
+
+    /// The action has happened, so its caller gets the outcome even if that cannot be recorded.
+    async fn record_result(&self, id: &str, by: &str, action: &str, result: &str) {
+        tracing::info!(by, action, result, "an admin action finished");
+        let statements = self.statements();
+        let finishing = self.write(AUDIT_LOG, |session, _| {
+            Box::pin(async move {
+                AuditRows::<Db>::new(session.tx(), statements)
+                    .finish(id, result)
                     .await
             })
         });
-        // The action has happened, so the caller gets its outcome even if that cannot be recorded.
         if let Err(error) = finishing.await {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "the result of an admin action could not be recorded");
         }
-        outcome
     }
 }
 

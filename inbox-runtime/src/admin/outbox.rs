@@ -307,9 +307,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
         let action = format!("resend outbox messages ({filter})");
         let summary =
             |report: &ResendReport| format!("{} queued{}", report.messages, report.omissions());
-        self.admin
-            .audited(by, action, Box::pin(work), summary)
-            .await
+        self.admin.audited(by, action, work, summary).await
     }
 
     /// Stops [resending](Self::resend) to one destination or to all, and returns how many messages were left.
@@ -491,7 +489,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
         Ok(ids)
     }
 
-    async fn read<T>(
+    async fn read<T: Send>(
         &self,
         query: impl for<'r> FnOnce(&'r mut OutboxRows<'r, Db>) -> BoxFuture<'r, sqlx::Result<T>> + Send,
     ) -> Result<T, AdminError> {

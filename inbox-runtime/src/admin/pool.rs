@@ -18,10 +18,10 @@ impl<Db: Database> UncachedPool<Db> {
         self.0.connect_options()
     }
 
-    pub(super) fn with<'a, F: Future>(
+    pub(super) fn with<'a, F: Future + Send + 'a>(
         &'a self,
         work: impl FnOnce(&'a Pool<Db>) -> F,
-    ) -> Uncached<F> {
+    ) -> Uncached<'a, F::Output> {
         without_statement_cache(work(&self.0))
     }
 }

@@ -115,7 +115,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                 loop {
                     let batch = &sweep.batch(*cutoff);
                     let purging = self.pool.with(|pool| async move {
-                        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+                        let mut conn = ConnectionGuard::acquire(pool).await?;
                         let purging = Db::purge(&mut conn.conn, self.statements(), batch);
                         let purged = with_timeout(BATCH_LIMIT, "the purge", purging).await;
                         purged.inspect(|_| conn.done())

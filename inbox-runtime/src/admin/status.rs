@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::FutureExt as _;
+
 use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
 use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
@@ -149,7 +151,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             stats => stats?,
         };
         let running = running_reports(&reports, now);
-        let activity = Box::pin(self.activity(&reports, now)).await?;
+        let activity = self.activity(&reports, now).boxed().await?;
         let mut status = Status {
             installation: self.installation_of(&running).await?,
             alerts: Vec::new(),
@@ -317,7 +319,7 @@ impl Status {
                     name: report.process.clone(),
                     state,
                     reported_at: *written_at,
-                    sources: report.sources.clone(),
+                    sources: report.sources.clone().into_iter().collect(),
                     consumers: report
                         .consumers
                         .keys()

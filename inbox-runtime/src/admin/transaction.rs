@@ -3,17 +3,21 @@
 //! The callbacks take an unused second parameter, whose type tells the compiler that their borrows outlive the returned
 //! future.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use inbox_core::__internal::ErrorClass;
+use sqlx::Pool;
 use tokio::time::{Instant, sleep};
 
 use super::handle::CLAIM_TIMEOUT;
 use super::{Admin, AdminError};
 use crate::backoff;
-use crate::connection::{STATEMENT_LIMIT, read, release, reuse_or_open, rolled_back, with_timeout};
-use crate::db::{InboxDatabase, Session, StoredRows};
+use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
+use crate::db::{InboxDatabase, Session, SessionConfig, StoredRows};
+use crate::task::timeout;
 
 /// The pause between the batches of a bulk action, which lets workers write to a SQLite file.
 pub(super) const BATCH_PAUSE: Duration = Duration::from_millis(20);
@@ -24,27 +28,33 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The minimum number of tries for a transaction that conflicts with another one.
 const MIN_TRIES: u32 = 3;
 
+/// A callback without its own type, so that the code around it is compiled once for each `T`.
+type Callback<'a, Db, T> =
+    Arc<dyn for<'s> Fn(&'s mut Session<Db>, &'s &'a ()) -> BoxFuture<'s, T> + Send + Sync + 'a>;
+
 impl<Db: InboxDatabase> Admin<Db> {
     pub(super) fn statements(&self) -> &Db::Statements {
         self.session_config.statements()
     }
 
     /// Runs queries that change nothing.
-    pub(super) async fn read<'a, T>(
+    pub(super) fn read<'a, T: Send + 'a>(
         &'a self,
         queries: impl for<'c> FnOnce(
             &'c mut Db::Connection,
             &'c &'a Db::Statements,
-        ) -> BoxFuture<'c, sqlx::Result<T>>,
-    ) -> Result<T, AdminError> {
-        Ok(self
+        ) -> BoxFuture<'c, sqlx::Result<T>>
+        + Send
+        + 'a,
+    ) -> impl Future<Output = Result<T, AdminError>> + Send + 'a {
+        let reading = self
             .pool
-            .with(|pool| read(pool, self.statements(), queries))
-            .await?)
+            .with(|pool| read(pool, self.statements(), queries));
+        reading.err_into()
     }
 
     /// Runs queries on the table of stored messages.
-    pub(super) async fn read_messages<'a, T>(
+    pub(super) fn read_messages<'a, T: Send + 'a>(
         &'a self,
         queries: impl for<'c> FnOnce(
             &'c mut StoredRows<'c, Db>,
@@ -52,23 +62,32 @@ impl<Db: InboxDatabase> Admin<Db> {
         ) -> BoxFuture<'c, sqlx::Result<T>>
         + Send
         + 'a,
-    ) -> Result<T, AdminError> {
+    ) -> impl Future<Output = Result<T, AdminError>> + Send + 'a {
         self.read(|conn, statements| {
             Box::pin(async move { queries(&mut StoredRows::new(conn, *statements), &&()).await })
         })
-        .await
     }
 
     /// Runs `statements` between BEGIN and COMMIT. `subject` names their target in errors.
-    pub(super) async fn write<'a, T: Send>(
+    #[inline(never)] // See `precompiled`.
+    pub(super) fn write<'a, T: Send + 'a>(
         &'a self,
         subject: &'a str,
         statements: impl for<'s> Fn(&'s mut Session<Db>, &'s &'a ()) -> BoxFuture<'s, sqlx::Result<T>>
+        + Send
         + Sync
         + 'a,
-    ) -> Result<T, AdminError> {
-        let statements = &statements;
-        self.with_session(subject, |session, _| {
+    ) -> BoxFuture<'a, Result<T, AdminError>> {
+        self.write_boxed(subject, Arc::new(statements))
+    }
+
+    fn write_boxed<'a, T: Send + 'a>(
+        &'a self,
+        subject: &'a str,
+        statements: Callback<'a, Db, sqlx::Result<T>>,
+    ) -> BoxFuture<'a, Result<T, AdminError>> {
+        self.with_session(subject, move |session, _| {
+            let statements = Arc::clone(&statements);
             Box::pin(async move {
                 self.begin(session).await?;
                 let result =
@@ -77,19 +96,30 @@ impl<Db: InboxDatabase> Admin<Db> {
                 Ok(result)
             })
         })
-        .await
     }
 
     /// Runs `transaction`, which issues its own BEGIN and COMMIT. Rolls back if it leaves the transaction open.
-    pub(super) async fn with_session<'a, T>(
+    #[inline(never)] // See `precompiled`.
+    pub(super) fn with_session<'a, T: Send + 'a>(
         &'a self,
-        subject: &str,
+        subject: &'a str,
         transaction: impl for<'s> Fn(
             &'s mut Session<Db>,
             &'s &'a (),
-        ) -> BoxFuture<'s, Result<T, AdminError>>,
-    ) -> Result<T, AdminError> {
-        let retrying = self.pool.with(|pool| async move {
+        ) -> BoxFuture<'s, Result<T, AdminError>>
+        + Send
+        + Sync
+        + 'a,
+    ) -> BoxFuture<'a, Result<T, AdminError>> {
+        self.with_session_boxed(subject, Arc::new(transaction))
+    }
+
+    fn with_session_boxed<'a, T: Send + 'a>(
+        &'a self,
+        subject: &'a str,
+        transaction: Callback<'a, Db, Result<T, AdminError>>,
+    ) -> BoxFuture<'a, Result<T, AdminError>> {
+        let retrying = self.pool.with(move |pool| async move {
             let started = Instant::now();
             let mut kept = None;
             let mut tries = 0;
@@ -117,7 +147,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             release(kept).await;
             result
         });
-        retrying.await
+        retrying.boxed()
     }
 
     pub(super) async fn begin(&self, session: &mut Session<Db>) -> sqlx::Result<()> {
@@ -137,4 +167,35 @@ pub(super) async fn commit<Db: InboxDatabase>(
             source,
         },
     })
+}
+
+/// Returns the session in `kept`, or opens a new one.
+async fn reuse_or_open<Db: InboxDatabase>(
+    kept: &mut Option<Session<Db>>,
+    pool: &Pool<Db>,
+    session_config: &Arc<SessionConfig<Db>>,
+) -> sqlx::Result<Session<Db>> {
+    if let Some(session) = kept.take() {
+        return Ok(session);
+    }
+    let opening = Session::open(pool, Arc::clone(session_config));
+    with_timeout(
+        STATEMENT_LIMIT,
+        "taking a connection from the pool",
+        opening,
+    )
+    .await
+}
+
+/// Rolls back and returns the session. If the rollback fails, closes the session, which has the same effect.
+async fn rolled_back<Db: InboxDatabase>(mut session: Session<Db>) -> Option<Session<Db>> {
+    let result = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+    result.is_ok().then_some(session)
+}
+
+/// Returns a session's connection to the pool.
+async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
+    if let Some(session) = session {
+        let _ = timeout(STATEMENT_LIMIT, session.release()).await;
+    }
 }

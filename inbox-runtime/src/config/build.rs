@@ -22,6 +22,7 @@ use crate::maintenance::{
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
 use crate::settings::{Retention, SourceConfig};
+use crate::task::timeout;
 
 /// How long a broker may take to report its settings before the inbox is built without them.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -252,7 +253,7 @@ async fn inspect_broker(
     if !source.problems().is_empty() {
         return BrokerInfo::new(source.capabilities());
     }
-    let why = match tokio::time::timeout(INSPECT_TIMEOUT, source.inspect(&checks.limits)).await {
+    let why = match timeout(INSPECT_TIMEOUT, source.inspect(&checks.limits)).await {
         Ok(Ok(info)) => return info,
         Ok(Err(error)) => with_causes(&error),
         Err(_) => format!("the broker did not respond within {INSPECT_TIMEOUT:?}"),

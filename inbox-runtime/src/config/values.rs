@@ -1,6 +1,6 @@
 //! The builder's values, and the defaults that are derived from them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use inbox_core::adapter::Publisher;
 use inbox_core::extract::Requirements;
 use inbox_core::middleware::Middleware;
 use inbox_core::schema::Tables;
+use indexmap::IndexMap;
 use sqlx::Pool;
 
 use crate::context::Classifiers;
@@ -56,13 +57,13 @@ pub(super) struct Config<Db: InboxDatabase> {
     /// `None` selects the namespace in the database.
     pub(super) namespace: Option<String>,
     pub(super) concurrency: Option<usize>,
-    pub(super) consumer_concurrency: BTreeMap<String, usize>,
-    pub(super) calls_in_flight: BTreeMap<String, usize>,
+    pub(super) consumer_concurrency: IndexMap<String, usize>,
+    pub(super) calls_in_flight: IndexMap<String, usize>,
     pub(super) consumer_settings: Vec<(String, SpecOverride)>,
     pub(super) prefetch: Option<usize>,
     pub(super) skip_slow_start: bool,
     /// From loaded settings, which override each source's own value.
-    pub(super) redelivery_windows: BTreeMap<String, Duration>,
+    pub(super) redelivery_windows: IndexMap<String, Duration>,
     pub(super) traces: Traces,
     pub(super) hook: FailPointHook,
     pub(super) fault: Option<Arc<StatementFault>>,
@@ -101,12 +102,12 @@ impl<Db: InboxDatabase> Config<Db> {
             migrate: false,
             namespace: None,
             concurrency: None,
-            consumer_concurrency: BTreeMap::new(),
-            calls_in_flight: BTreeMap::new(),
+            consumer_concurrency: IndexMap::new(),
+            calls_in_flight: IndexMap::new(),
             consumer_settings: Vec::new(),
             prefetch: None,
             skip_slow_start: false,
-            redelivery_windows: BTreeMap::new(),
+            redelivery_windows: IndexMap::new(),
             traces: Traces::default(),
             hook: FailPointHook::default(),
             fault: None,

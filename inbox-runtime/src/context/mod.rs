@@ -10,6 +10,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::{Mode, StateMap};
 use sqlx::Pool;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
@@ -23,6 +24,7 @@ use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout
 use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};
 use crate::observe::{AlertKind, Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
+use crate::task::timeout;
 
 const POOL_WAIT: Duration = Duration::from_millis(250);
 
@@ -74,10 +76,10 @@ impl<Db: InboxDatabase> Context<Db> {
         let mut session = with_timeout(STATEMENT_LIMIT, what, opening).await?;
         if session.is_on_former_primary() {
             // The address may have moved back.
-            Box::pin(self.barrier.check_address(&[])).await;
+            self.barrier.check_address(&[]).boxed().await;
         }
         if self.session_config.has_stalled_commit() {
-            Box::pin(self.check_commits(&mut session)).await?;
+            self.check_commits(&mut session).boxed().await?;
         }
         Ok(session)
     }
@@ -91,9 +93,7 @@ impl<Db: InboxDatabase> Context<Db> {
             WHAT,
             try_commit(session, &self.begin),
         );
-        let committed = self
-            .unless_aborted(MIN_TRIAL_TIME, Box::pin(committing))
-            .await;
+        let committed = self.unless_aborted(MIN_TRIAL_TIME, committing).await;
         let committed = committed.unwrap_or_else(|| Err(timed_out(WHAT)));
         if committed.is_ok() {
             self.session_config.set_stalled_commit(false);
@@ -158,7 +158,7 @@ impl<Db: InboxDatabase> Context<Db> {
     /// worker, so this fails quickly if the pool is busy.
     pub(crate) async fn write_permit_with<T>(
         &self,
-        connecting: impl Future<Output = sqlx::Result<T>>,
+        connecting: impl Future<Output = sqlx::Result<T>> + Send,
     ) -> sqlx::Result<(Option<OwnedSemaphorePermit>, T)> {
         let permit = self.write_permit().await;
         let limit = if permit.is_some() {
@@ -166,7 +166,7 @@ impl<Db: InboxDatabase> Context<Db> {
         } else {
             Duration::MAX
         };
-        let connected = tokio::time::timeout(limit, connecting).await;
+        let connected = timeout(limit, connecting).await;
         Ok((permit, connected.or(Err(sqlx::Error::PoolTimedOut))??))
     }
 

@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use sqlx::Pool;
 use sqlx::pool::CloseEvent;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -21,6 +22,7 @@ use tokio_util::task::TaskTracker;
 use super::write_pause::WritePause;
 use crate::connection::{RELEASE_AFTER, release_at};
 use crate::db::{InboxDatabase, Session, SessionConfig};
+use crate::task::timeout;
 
 /// The time limit for resetting a session.
 const RESET_LIMIT: Duration = Duration::from_secs(5);
@@ -85,7 +87,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
             tasks: tasks.clone(),
         });
         let idle = Arc::downgrade(&owned);
-        tasks.spawn(owned.expire(closed.clone(), pool.close_event()));
+        tasks.spawn(owned.expire(closed.clone(), pool.close_event()).boxed());
         Self {
             pool,
             config,
@@ -263,8 +265,5 @@ impl<Db: InboxDatabase> IdleSessions<Db> {
 }
 
 fn return_to_pool<Db: InboxDatabase>(tasks: &TaskTracker, session: Session<Db>) {
-    tasks.spawn(tokio::time::timeout(
-        RESET_LIMIT,
-        Box::pin(session.release()),
-    ));
+    tasks.spawn(timeout(RESET_LIMIT, session.release()).map(drop).boxed());
 }

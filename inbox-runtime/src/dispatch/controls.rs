@@ -65,11 +65,11 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             let _reading = self.controls.reading.lock().await;
             if !is_fresh() {
                 let began = Instant::now();
-                self.apply_records(Box::pin(cx.consumer_records()).await?, began);
+                self.apply_records(cx.consumer_records().await?, began);
             }
             Ok(())
         });
-        match cx.unless_stopped(Box::pin(refreshing)).await {
+        match cx.unless_stopped(refreshing).await {
             Some(Ok(())) => {}
             Some(Err(error)) => {
                 cx.monitor.database().record_down(&error);

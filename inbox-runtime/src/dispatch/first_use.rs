@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::{ErrorClass, with_causes};
 
 use super::dispatcher::Dispatcher;
@@ -21,6 +22,7 @@ use crate::context::Context;
 use crate::db::{ConsumerRow, InboxDatabase};
 use crate::observe::{AlertKind, Subject};
 use crate::settings::RoutingEntry;
+use crate::task::spawn;
 
 /// One consumer's id rules in this process.
 pub(crate) struct FirstUse<Db: InboxDatabase> {
@@ -63,7 +65,7 @@ impl<Db: InboxDatabase> FirstUse<Db> {
             self.is_recorded.store(change.is_none(), Release);
             Ok::<_, sqlx::Error>(change)
         };
-        let problem = match cx.unless_stopped(Box::pin(recording)).await {
+        let problem = match cx.unless_stopped(recording.boxed()).await {
             None => return false,
             Some(Ok(None)) => {
                 cx.monitor.database().record_up();
@@ -153,7 +155,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         }
         if held.is_empty() {
             // The prefetch bounds the jobs, and the shutdown waits for their slots.
-            tokio::spawn(Arc::clone(self).release(lane));
+            spawn(Arc::clone(self).release(lane));
         }
         held.push(job);
     }

@@ -131,7 +131,7 @@ async fn raise_alert<Db: InboxDatabase>(cx: &Context<Db>, source: &str, gap: &Ga
         gap.description
     );
     for tries in 1..u32::MAX {
-        let recording = Box::pin(record(cx, source, gap, &detail));
+        let recording = record(cx, source, gap, &detail);
         match with_timeout(STATEMENT_LIMIT, "recording a gap", recording).await {
             Ok(false) => return,
             Ok(true) => break,

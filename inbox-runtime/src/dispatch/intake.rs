@@ -23,6 +23,7 @@ use super::routing::enqueue;
 use super::settle::nack_unrouted;
 use crate::db::{InboxDatabase, Received};
 use crate::process::{Revocable as _, TransformError};
+use crate::task::{spawn, timeout};
 
 type Arrival = (Received, Receipt);
 
@@ -39,7 +40,7 @@ impl<Db: InboxDatabase> Intake<Db> {
         let to_transform = route.format.has_transform().then(|| {
             let (sender, arrivals) = unbounded_channel();
             // The shutdown waits for the slots of this task's deliveries.
-            tokio::spawn(run(Arc::clone(dispatcher), Arc::clone(&route), arrivals));
+            spawn(run(Arc::clone(dispatcher), Arc::clone(&route), arrivals));
             sender
         });
         Self {
@@ -55,7 +56,7 @@ impl<Db: InboxDatabase> Intake<Db> {
             if has_order(&receipt) {
                 drop(task.send((received, receipt)));
             } else {
-                tokio::spawn(transform_alone(
+                spawn(transform_alone(
                     Arc::clone(&self.dispatcher),
                     Arc::clone(&self.route),
                     received,
@@ -127,7 +128,7 @@ async fn transform<Db: InboxDatabase>(
     let start = |original: Envelope, hold: Option<(Instant, Duration)>| async move {
         if let Some((since, delay)) = hold {
             let mut releases = route.released_at.subscribe();
-            drop(tokio::time::timeout(delay, releases.wait_for(|at| *at > Some(since))).await);
+            drop(timeout(delay, releases.wait_for(|at| *at > Some(since))).await);
         }
         route.format.run_transform(cx, original).await
     };

@@ -21,6 +21,7 @@ use super::source_checks::SourceChecks;
 use crate::backoff;
 use crate::db::{InboxDatabase, Received};
 use crate::observe::SourceTracker;
+use crate::task::{spawn, timeout};
 
 /// How long a source may take to open, and to stop delivering.
 const OPEN_LIMIT: Duration = Duration::from_secs(30);
@@ -39,12 +40,12 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
     /// Runs until the shutdown, and then until every delivery is settled.
     pub(crate) async fn run(mut self, dispatcher: Arc<Dispatcher<Db>>) {
-        let watching = tokio::spawn(gap::watch(
+        let watching = spawn(gap::watch(
             Arc::clone(&dispatcher.cx),
             self.route.source.clone(),
             Arc::clone(&self.source),
         ));
-        tokio::spawn(depth::watch(
+        spawn(depth::watch(
             Arc::clone(&dispatcher.cx),
             self.route.source.clone(),
             Arc::clone(&self.source),
@@ -78,7 +79,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             dispatcher.cx.sleep(backoff::reconnect(tries)).await;
         }
         // A gap may still have to be recorded.
-        let _ = tokio::time::timeout(STOP_LIMIT, watching).await;
+        let _ = timeout(STOP_LIMIT, watching).await;
     }
 
     /// Opens the source, unless the broker's current settings could lose messages or process them twice.
@@ -108,7 +109,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             let route = Arc::new(self.route.with(info.capabilities));
             if let Some(gap) = gap {
                 // Spawned, so that the source does not wait for the database.
-                tokio::spawn(gap::report(
+                spawn(gap::report(
                     Arc::clone(&dispatcher.cx),
                     Arc::clone(&route),
                     gap,
@@ -116,7 +117,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             }
             Ok((assignment, route))
         };
-        let opened = tokio::time::timeout(OPEN_LIMIT, opening).await;
+        let opened = timeout(OPEN_LIMIT, opening).await;
         opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))
     }
 
@@ -159,7 +160,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 Receipt::split(delivery, route.capabilities.peer, settle, slot, None);
             intake.accept(Received::new(envelope), receipt);
         }
-        let stopped = tokio::time::timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
+        let stopped = timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
         if stopped.is_err() {
             tracing::warn!(source = %route.source, limit = ?STOP_LIMIT, "the source did not stop in time");
         }

@@ -14,6 +14,7 @@ use super::route::{Route, Subscriber};
 use super::settle::ack_ignored;
 use crate::db::{InboxDatabase, Received};
 use crate::process::{LeasedRow, TransformError};
+use crate::task::spawn;
 use crate::wording::list;
 
 /// The subscriber of each of a delivery's jobs. There is at least one.
@@ -34,7 +35,7 @@ pub(super) fn enqueue<Db: InboxDatabase>(
         let job = Job::new(received, Arc::clone(route), receipt, subscriber);
         if job.status == Status::Finished {
             // The prefetch bounds these tasks, and the shutdown waits for their slots.
-            tokio::spawn(ack_ignored(Arc::clone(&dispatcher.cx), job));
+            spawn(ack_ignored(Arc::clone(&dispatcher.cx), job));
         } else {
             dispatcher.submit_new(job);
         }

@@ -101,7 +101,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             Arc::clone(&self.dispatcher.cx),
             Arc::clone(&self.dispatcher.queue),
         );
-        self.dispatcher.replicating.spawn(async move {
+        let settling = async move {
             if cx.barrier.is_replicated(Records::Own, server, limit).await {
                 return ack(&cx, &mut jobs).await;
             }
@@ -113,7 +113,8 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 job.reopen();
                 queue.push(job);
             }
-        });
+        };
+        self.dispatcher.replicating.spawn(settling.boxed());
     }
 
     /// Returns the delay of a job that must wait in the database, and `None` if it waits in memory or at its source.

@@ -6,6 +6,7 @@ use inbox_core::__internal::HandlerSpec;
 use inbox_core::adapter::{BrokerInfo, Capabilities, ConsumerLimits, SourceError};
 
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
+use crate::task::timeout;
 use crate::wording::{format_duration, place};
 
 /// How much longer than the redelivery window a claim is kept, to allow for clock skew and messages in transit.
@@ -179,13 +180,11 @@ fn setting(name: Option<&str>) -> String {
 
 /// Limits the time of a request that processing does not depend on.
 pub(super) async fn ask<T>(
-    request: impl Future<Output = Result<T, SourceError>>,
+    request: impl Future<Output = Result<T, SourceError>> + Send,
 ) -> Result<T, SourceError> {
     const LIMIT: Duration = Duration::from_secs(5);
     let timed_out = |_| SourceError::new(format!("the broker did not respond within {LIMIT:?}"));
-    tokio::time::timeout(LIMIT, request)
-        .await
-        .map_err(timed_out)?
+    timeout(LIMIT, request).await.map_err(timed_out)?
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
+
 use super::dispatcher::Dispatcher;
 use super::gather::{JobGroup, Work, gather};
 use super::job::Job;
@@ -35,8 +37,8 @@ pub(crate) async fn run_worker<Db: InboxDatabase>(
                 worker.settler.conn.release();
                 worker.settler.settle(group.into_jobs()).await;
             }
-            Work::Invalid(job, why) => Box::pin(worker.settler.settle_invalid(job, why)).await,
-            Work::Settle(job) => Box::pin(worker.settler.settle([job])).await,
+            Work::Invalid(job, why) => worker.settler.settle_invalid(job, why).boxed().await,
+            Work::Settle(job) => worker.settler.settle([job]).boxed().await,
         }
     }
     worker.settler.conn.aborted
@@ -57,7 +59,7 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let first = &mut group.entries[0];
         let park_until = first.job.park_until.take();
         if let Some(delay) = park_until.and_then(|at| at.checked_duration_since(Instant::now())) {
-            return Box::pin(settler.park(&mut first.job, &first.id, delay)).await;
+            return settler.park(&mut first.job, &first.id, delay).boxed().await;
         }
         // If the consumer is paused or its breaker opens while the group waits, `gather` must decide again.
         let (dispatcher, breaker) = (self.dispatcher, &group.subscriber.breaker);
@@ -92,7 +94,7 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
             let entry = &mut group.entries[position];
             entry.job.inform_breaker(outcome);
             match settler.parking_delay(&entry.job, outcome) {
-                Some(delay) => Box::pin(settler.park(&mut entry.job, &entry.id, delay)).await,
+                Some(delay) => settler.park(&mut entry.job, &entry.id, delay).boxed().await,
                 None => entry.job.record(Some(&entry.id), outcome),
             }
         }

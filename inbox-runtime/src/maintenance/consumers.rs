@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
+use indexmap::IndexMap;
 
 use super::relay::DeclaredRelay;
 use super::reports::ProcessReport;
@@ -116,12 +118,12 @@ impl ConsumerRecords {
     ) -> Result<Vec<ConsumerRow>, NotRegistered> {
         let mut rows = cx.consumer_records().await?;
         if let Err(NotRegistered::IdsChanged(_)) = self.check_ids(&rows) {
-            Box::pin(self.replace_unused(cx, &rows)).await?;
+            self.replace_unused(cx, &rows).boxed().await?;
             rows = cx.consumer_records().await?;
         }
         self.check_ids(&rows)?;
         // Relays must know these consumers before this process publishes a message for them.
-        Box::pin(local::record(cx, &self.sources, &rows)).await?;
+        local::record(cx, &self.sources, &rows).boxed().await?;
         // Other processes must know about the standbys before this one commits a message.
         let can_wait = self.by_name.values().all(|it| it.standbys.is_empty())
             && self.relay.as_ref().is_none_or(|it| it.standbys.is_empty());
@@ -231,7 +233,7 @@ impl ConsumerRecords {
     }
 
     /// Describes each partitioned consumer whose messages this process would identify without a creation time.
-    fn untimed<'s>(&'s self, rows: &'s [ConsumerRow]) -> BTreeMap<&'s String, String> {
+    fn untimed<'s>(&'s self, rows: &'s [ConsumerRow]) -> IndexMap<&'s String, String> {
         let untimed = self
             .partitioned(rows)
             .filter(|(_, declared)| !declared.has_created_at && !declared.id_rules.is_empty());
@@ -298,10 +300,10 @@ impl ConsumerRecords {
                 }
                 let mut untimed = self.untimed(&rows);
                 for name in self.by_name.keys() {
-                    let detail = untimed.remove(name);
+                    let detail = untimed.swap_remove(name);
                     update_alert(&cx.monitor, name, AlertKind::CreatedAtMissing, detail);
                 }
-                Box::pin(local::record(&cx, &self.sources, &rows)).await?;
+                local::record(&cx, &self.sources, &rows).boxed().await?;
                 self.write(&cx, &mut rows, false).await?;
                 self.create_partitions(&cx, &rows).await;
                 Ok::<_, sqlx::Error>(())

@@ -3,9 +3,9 @@
 //! A consumer is *behind* while its backlog divided by its throughput stays above a limit. The time to *catch up* uses
 //! the net change of the backlog instead, because new messages keep arriving.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use super::reports::{Limits, elapsed};
@@ -132,7 +132,7 @@ impl Load {
 }
 
 /// Each consumer's trend. It is stored in the database, so that it outlives the processes.
-pub(crate) type Trends = BTreeMap<String, Trend>;
+pub(crate) type Trends = IndexMap<String, Trend>;
 
 impl Report for Trends {
     const KIND: &'static str = "trends";

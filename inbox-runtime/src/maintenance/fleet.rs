@@ -1,7 +1,9 @@
 //! Combines the latest reports of all processes into one view of each queue and consumer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::SystemTime;
+
+use indexmap::IndexMap;
 
 use super::broker_name::is_same_queue;
 use super::estimate::{Backlog, Load};
@@ -16,18 +18,18 @@ mod tests;
 const IDLE: f64 = 0.01;
 
 pub(crate) struct Fleet<'r> {
-    pub(crate) queues: BTreeMap<String, Queue<'r>>,
-    pub(crate) consumers: BTreeMap<&'r str, Consumer<'r>>,
+    pub(crate) queues: IndexMap<String, Queue<'r>>,
+    pub(crate) consumers: IndexMap<&'r str, Consumer<'r>>,
 }
 
 impl<'r> Fleet<'r> {
     /// `reports` must be sorted newest first.
     pub(crate) fn new(
         reports: &'r [Timestamped<ProcessReport>],
-        due: &'r BTreeMap<String, u64>,
+        due: &'r IndexMap<String, u64>,
         now: SystemTime,
     ) -> Self {
-        let mut consumers = BTreeMap::<_, Consumer<'_>>::new();
+        let mut consumers = IndexMap::<_, Consumer<'_>>::new();
         for row in reports {
             for (name, own) in &row.report.consumers {
                 let consumer = consumers.entry(name.as_str()).or_default();
@@ -60,7 +62,7 @@ pub(crate) struct Consumer<'r> {
     /// The report of each process that runs the consumer, and the consumer's part of it.
     pub(crate) running: Vec<(&'r ProcessReport, &'r ConsumerReport)>,
     /// The backlog of each of its [queues](Fleet::queues).
-    pub(crate) sources: BTreeMap<String, Backlog>,
+    pub(crate) sources: IndexMap<String, Backlog>,
     pub(crate) due: u64,
     /// Whether any report has the consumer. Otherwise its sources are unknown.
     is_reported: bool,
@@ -168,7 +170,7 @@ impl<'r> Reader<'r> {
 
     fn consumers(&self) -> BTreeSet<&'r str> {
         let subscriptions = self.row.report.subscriptions_to(self.name);
-        subscriptions.into_iter().map(|(name, _)| name).collect()
+        subscriptions.map(|it| it.consumer.as_str()).collect()
     }
 
     fn queue(&self) -> Option<&'r String> {
@@ -223,10 +225,10 @@ fn readers(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> Vec<Reade
     all
 }
 
-fn group(mut readers: Vec<Reader<'_>>) -> BTreeMap<String, Queue<'_>> {
+fn group(mut readers: Vec<Reader<'_>>) -> IndexMap<String, Queue<'_>> {
     // The names must not depend on which process reported last.
     readers.sort_by_cached_key(|it| (it.name, it.queue(), it.consumers()));
-    let mut queues = BTreeMap::<_, Queue<'_>>::new();
+    let mut queues = IndexMap::<_, Queue<'_>>::new();
     for reader in readers {
         let mut known = queues.values_mut();
         if let Some(queue) =

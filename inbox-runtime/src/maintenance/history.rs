@@ -4,9 +4,9 @@
 //! [`Checkpoint`] holds those buckets together with the totals that they include, so nothing is counted twice. A bucket
 //! that has ended gets a row of its own, whose size does not depend on the number of processes.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use super::reports::{ProcessReport, Totals, elapsed};
@@ -16,7 +16,7 @@ use crate::db::{Report, Timestamped};
 mod tests;
 
 /// The length of a bucket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) enum Resolution {
     Seconds,
     Minute,
@@ -56,7 +56,7 @@ impl Resolution {
 pub(crate) struct Bucket {
     pub(crate) resolution: Resolution,
     pub(crate) start: SystemTime,
-    pub(crate) consumers: BTreeMap<String, Point>,
+    pub(crate) consumers: IndexMap<String, Point>,
 }
 
 impl Report for Bucket {
@@ -77,11 +77,11 @@ pub(crate) struct Point {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Checkpoint {
-    pub(crate) open: BTreeMap<Resolution, Bucket>,
+    pub(crate) open: IndexMap<Resolution, Bucket>,
     /// The last merged report of each process that still has a row.
-    merged: BTreeMap<String, Merged>,
+    merged: IndexMap<String, Merged>,
     /// The time of each consumer's last merged report.
-    covered_until: BTreeMap<String, SystemTime>,
+    covered_until: IndexMap<String, SystemTime>,
 }
 
 impl Report for Checkpoint {
@@ -92,7 +92,7 @@ impl Report for Checkpoint {
 #[serde(default)]
 struct Merged {
     uptime: Duration,
-    totals: BTreeMap<String, Totals>,
+    totals: IndexMap<String, Totals>,
 }
 
 impl Checkpoint {
@@ -107,7 +107,7 @@ impl Checkpoint {
                     .map(|(name, it)| (name.clone(), it.totals.clone()))
                     .collect(),
             };
-            let mut merged = match earlier.remove(&report.process) {
+            let mut merged = match earlier.swap_remove(&report.process) {
                 Some(merged) => merged,
                 // The process was silent until its row expired, so an unknown part of its totals was already merged.
                 None if report.uptime > ProcessReport::LIFETIME => latest.clone(),
@@ -149,7 +149,7 @@ impl Checkpoint {
                 let bucket = Bucket {
                     resolution,
                     start,
-                    consumers: BTreeMap::new(),
+                    consumers: IndexMap::new(),
                 };
                 ended.extend(self.open.insert(resolution, bucket));
             }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::{ErrorClass, HandlerSpec, with_causes};
 use inbox_core::schema::{TableKind, Tables};
 use sqlx::Pool;
@@ -24,7 +25,7 @@ pub(crate) async fn inspect<Db: InboxDatabase>(
     clock: &Clock,
     handler: Option<&HandlerSpec>,
 ) -> sqlx::Result<Inspection<Db>> {
-    let mut conn = ConnectionGuard::new(pool.acquire().await?);
+    let mut conn = ConnectionGuard::acquire(pool).await?;
     let mut inspection = Db::inspect(&mut conn.conn, tables, options).await?;
     let sequences = Db::check_sequences(&mut conn.conn, &inspection.statements).await?;
     inspection.findings.extend(sequences);
@@ -45,7 +46,7 @@ async fn try_claim<Db: InboxDatabase>(
     statements: &Arc<Db::Statements>,
     handler: Option<&HandlerSpec>,
 ) -> sqlx::Result<Option<Finding>> {
-    let conn = pool.acquire().await?;
+    let conn = pool.acquire().boxed().await?;
     let consumer = handler.map_or("inbox", |spec| spec.consumer);
     let has_created_at = handler.is_some_and(|spec| spec.created_at.is_some());
     let trial = trial_claim::<Db>(conn, statements, pool, consumer, has_created_at);

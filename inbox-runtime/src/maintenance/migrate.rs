@@ -1,5 +1,6 @@
 //! Creates or upgrades the inbox tables.
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use inbox_core::schema::Tables;
 use sqlx::Pool;
@@ -106,7 +107,7 @@ pub(crate) fn migrate_boxed<'a, Db: InboxDatabase>(
 ) -> BoxFuture<'a, Result<(), MigrationError>> {
     Box::pin(async move {
         check::<Db>(tables)?;
-        let mut conn = pool.acquire().await?;
+        let mut conn = pool.acquire().boxed().await?;
         // A migration's lock must not return to the pool after an error or a cancellation.
         conn.close_on_drop();
         without_statement_cache(Db::migrate(&mut conn, tables)).await

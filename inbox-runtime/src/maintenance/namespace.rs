@@ -18,7 +18,7 @@ pub(crate) async fn recorded_namespace<Db: InboxDatabase>(
          `.namespace(..)`, or idempotency keys and outgoing message ids will change"
     );
     let creating = async {
-        let mut conn = ConnectionGuard::new(pool.acquire().await?);
+        let mut conn = ConnectionGuard::acquire(pool).await?;
         let mut writing = conn.conn.begin().await?;
         create_namespace::<Db>(&mut writing, statements).await?;
         writing.commit().await?;

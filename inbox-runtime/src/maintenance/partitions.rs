@@ -26,7 +26,7 @@ pub(super) async fn may_change<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
 ) -> sqlx::Result<bool> {
-    let mut conn = ConnectionGuard::new(pool.acquire().await?);
+    let mut conn = ConnectionGuard::acquire(pool).await?;
     let reading = Db::may_change_partitions(&mut conn.conn, statements);
     let may_change = with_timeout(STATEMENT_LIMIT, "reading the privileges", reading).await?;
     conn.done();
@@ -95,7 +95,7 @@ pub(crate) async fn create<Db: InboxDatabase>(
     consumer: &str,
     ahead: Duration,
 ) -> sqlx::Result<u64> {
-    let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
+    let (mut conn, mut total) = (ConnectionGuard::acquire(pool).await?, 0);
     let mut deadlocks = 0;
     loop {
         let creating = Db::create_partitions(&mut conn.conn, statements, consumer, ahead);
@@ -123,7 +123,7 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
     let Some(consumer) = expiry.owner.consumer() else {
         return Ok(0);
     };
-    let (mut conn, mut total) = (ConnectionGuard::new(pool.acquire().await?), 0);
+    let (mut conn, mut total) = (ConnectionGuard::acquire(pool).await?, 0);
     let mut deadlocks = 0;
     loop {
         let dropping = Db::drop_partition(&mut conn.conn, statements, expiry, cutoff);

@@ -13,6 +13,7 @@ use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged, read_expiries};
 use crate::settings::PurgePolicy;
+use crate::task::timeout;
 
 /// How long a batch may take before its connection is closed. Its statements time out earlier.
 pub(crate) const BATCH_LIMIT: Duration = Duration::from_secs(60);
@@ -224,7 +225,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         if is_spent && tries < MAX_YIELDS {
             return Err(Ended::Busy);
         }
-        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, pool.acquire());
+        let connecting = timeout(CONNECT_TIMEOUT, pool.acquire());
         let connected = self
             .cx
             .unless_stopped(connecting)

@@ -82,9 +82,9 @@ pub(super) async fn read_record<Db: InboxDatabase>(
     with_timeout(STATEMENT_LIMIT, "reading the outbox's record", reading).await
 }
 
-pub(super) async fn update_record<Db: InboxDatabase, T>(
+pub(super) async fn update_record<Db: InboxDatabase, T: Send>(
     cx: &Context<Db>,
-    change: impl FnOnce(&mut RelayRow) -> T,
+    change: impl FnOnce(&mut RelayRow) -> T + Send,
 ) -> sqlx::Result<T> {
     let _turn = cx.write_permit().await;
     let writing = async {
@@ -96,7 +96,7 @@ pub(super) async fn update_record<Db: InboxDatabase, T>(
         Ok(result)
     };
     let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
-    with_timeout(limit, "writing the outbox's record", Box::pin(writing)).await
+    with_timeout(limit, "writing the outbox's record", writing).await
 }
 
 fn compare(

@@ -3,13 +3,15 @@
 //!
 //! Processing does not depend on it. If it fails or is dropped, only statistics are missing.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
+use indexmap::IndexMap;
 use tokio_util::sync::CancellationToken;
 
 use super::estimate::Trends;
@@ -22,6 +24,7 @@ use crate::context::Context;
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Subscriptions, read_expiries};
 use crate::observe::{AlertKind, Condition, Counts, HAS_METRICS, Subject, record_table_stats};
 use crate::process::Registered;
+use crate::task::timeout;
 
 /// The number of reports over which rates are averaged.
 const REPORTS_PER_WINDOW: u32 = 12;
@@ -55,7 +58,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         interval: Duration,
         handlers: Vec<Arc<Registered<Db>>>,
         leases: Vec<Subscriptions>,
-        queues: BTreeMap<String, String>,
+        queues: IndexMap<String, String>,
     ) -> Self {
         let inline = handlers
             .iter()
@@ -104,7 +107,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             }
         };
         handlers_ended.run_until_cancelled(reporting).await;
-        let _ = tokio::time::timeout(FINAL_REPORT_TIMEOUT, Box::pin(self.report_shutdown())).await;
+        let _ = timeout(FINAL_REPORT_TIMEOUT, self.report_shutdown()).await;
     }
 
     async fn report_shutdown(&mut self) -> sqlx::Result<()> {
@@ -129,12 +132,12 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
         self.write_counts(Some(self.interval)).await?;
         if HAS_METRICS {
-            Box::pin(self.export_trends()).await?;
+            self.export_trends().boxed().await?;
         }
         if measures {
             self.update_table_stats().await?;
         }
-        Box::pin(self.merge_reports()).await
+        self.merge_reports().boxed().await
     }
 
     async fn write_counts(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
@@ -215,7 +218,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         for (name, consumer) in Fleet::new(&reports, &due, now).consumers {
             let load = consumer.load(consumer.has_alert(name, AlertKind::Paused));
             checkpoint.record_backlog(name, load.backlog());
-            let mut trend = earlier.remove(name).unwrap_or_default();
+            let mut trend = earlier.swap_remove(name).unwrap_or_default();
             trend.observe(now, load);
             trends.insert(name.to_owned(), trend);
         }
@@ -263,10 +266,10 @@ impl<Db: InboxDatabase> Reporter<Db> {
     }
 
     /// Applies the gaps that other processes have found, and that operators have cleared, to this process's health.
-    fn update_gap_alerts(&self, mut gaps: BTreeMap<String, (SystemTime, String)>) {
+    fn update_gap_alerts(&self, mut gaps: IndexMap<String, (SystemTime, String)>) {
         for (source, _) in &self.cx.monitor.health().sources {
             let alerts = self.cx.monitor.alerts().about(Subject::source(source));
-            let detail = gaps.remove(source).map(|(_, detail)| detail);
+            let detail = gaps.swap_remove(source).map(|(_, detail)| detail);
             alerts.set(AlertKind::MessagesMissed, detail);
         }
     }

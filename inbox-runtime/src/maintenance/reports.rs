@@ -1,8 +1,9 @@
 //! The documents in `inbox_reports`. Other versions read them too, so fields are only added.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use crate::db::{Report, Subscriptions, TableSize, Timestamped, Unfinished};
@@ -19,15 +20,15 @@ pub(crate) struct ProcessReport {
     /// The time until the next report, or `None` if the process has stopped.
     pub(crate) next_in: Option<Duration>,
     /// Whether each source is up.
-    pub(crate) sources: BTreeMap<String, bool>,
+    pub(crate) sources: IndexMap<String, bool>,
     pub(crate) namespace: Option<String>,
     pub(crate) has_relay: bool,
     /// `None` if the process does not purge.
     pub(crate) purge_interval: Option<Duration>,
     pub(crate) alerts: Vec<Alert>,
     /// Messages without a handler are listed under an empty name.
-    pub(crate) consumers: BTreeMap<String, ConsumerReport>,
-    pub(crate) backlogs: BTreeMap<String, SourceReport>,
+    pub(crate) consumers: IndexMap<String, ConsumerReport>,
+    pub(crate) backlogs: IndexMap<String, SourceReport>,
     /// The number of deliveries for each subscription since the process started.
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
     /// The subscriptions of inline handlers.
@@ -35,19 +36,19 @@ pub(crate) struct ProcessReport {
     /// The waiting messages that the process takes.
     pub(crate) leases: Vec<Subscriptions>,
     /// The [queue name](inbox_core::adapter::Source::queue_name) of each source that has one.
-    pub(crate) queues: BTreeMap<String, String>,
+    pub(crate) queues: IndexMap<String, String>,
 }
 
 impl ProcessReport {
     /// How long a report is kept.
     pub(crate) const LIFETIME: Duration = Duration::from_hours(1);
 
-    /// Returns the consumer and type of each subscription to a source that the process receives from.
-    pub(crate) fn subscriptions_to(&self, source: &str) -> BTreeSet<(&str, Option<&str>)> {
+    /// Returns the subscriptions to a source that the process receives from.
+    pub(crate) fn subscriptions_to(&self, source: &str) -> impl Iterator<Item = &Subscription> {
         let all = self.subscriptions.iter().map(|(it, _)| it);
-        all.filter(|it| it.source.as_deref() == Some(source) && self.sources.contains_key(source))
-            .map(|it| (it.consumer.as_str(), it.message_type.as_deref()))
-            .collect()
+        all.filter(move |it| {
+            it.source.as_deref() == Some(source) && self.sources.contains_key(source)
+        })
     }
 }
 

@@ -1,7 +1,8 @@
 //! Reads this process's counters, and derives rates from two readings.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
+
+use indexmap::IndexMap;
 
 use super::reports::{ConsumerReport, MessageCounts, SourceReport, Totals};
 use crate::observe::{Activity, Monitor};
@@ -10,17 +11,19 @@ use crate::observe::{Activity, Monitor};
 #[derive(Default)]
 pub(super) struct Snapshot {
     pub(super) uptime: Duration,
-    consumers: BTreeMap<String, (MessageCounts, Activity)>,
+    consumers: IndexMap<String, (MessageCounts, Activity)>,
     /// Each source's settled deliveries, and its report without a rate.
-    sources: BTreeMap<String, (u64, SourceReport)>,
+    sources: IndexMap<String, (u64, SourceReport)>,
 }
 
 impl Snapshot {
     pub(super) fn new(monitor: &Monitor, uptime: Duration) -> Self {
-        let (mut activity, backlogs) =
-            (monitor.activity(), BTreeMap::from_iter(monitor.backlogs()));
+        let (mut activity, backlogs) = (
+            monitor.activity(),
+            IndexMap::<_, _>::from_iter(monitor.backlogs()),
+        );
         let consumers = monitor.by_consumer().map(|(name, counts)| {
-            let activity = activity.remove(&name).unwrap_or_default();
+            let activity = activity.swap_remove(&name).unwrap_or_default();
             (name, (MessageCounts::of(&counts), activity))
         });
         let sources = monitor.deliveries().map(|(name, received, unsettled)| {
@@ -45,7 +48,7 @@ impl Snapshot {
         }
     }
 
-    pub(super) fn consumers_since(&self, earlier: &Self) -> BTreeMap<String, ConsumerReport> {
+    pub(super) fn consumers_since(&self, earlier: &Self) -> IndexMap<String, ConsumerReport> {
         let reports = self.consumers.iter().map(|(name, (counts, activity))| {
             let (counted, before) = earlier.consumers.get(name).cloned().unwrap_or_default();
             let new = counts.since(counted);
@@ -66,7 +69,7 @@ impl Snapshot {
         reports.collect()
     }
 
-    pub(super) fn sources_since(&self, earlier: &Self) -> BTreeMap<String, SourceReport> {
+    pub(super) fn sources_since(&self, earlier: &Self) -> IndexMap<String, SourceReport> {
         let reports = self.sources.iter().map(|(name, (settled, report))| {
             let before = earlier.sources.get(name).map_or(0, |(settled, _)| *settled);
             let per_second = self.rate(earlier, settled.saturating_sub(before));

@@ -56,7 +56,9 @@ impl Histogram {
     }
 
     fn from_counts(counts: impl Iterator<Item = (usize, u64)>) -> Self {
-        Self(counts.filter(|(_, count)| *count > 0).collect())
+        let mut histogram = Self::default();
+        histogram.0.extend(counts.filter(|(_, count)| *count > 0));
+        histogram
     }
 }
 

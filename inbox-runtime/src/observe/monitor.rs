@@ -1,12 +1,13 @@
 //! The handle to an inbox's counters and health.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use indexmap::IndexMap;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -61,7 +62,7 @@ struct State {
     alerts: Alerts,
     stop: CancellationToken,
     /// The backlog of each consumer, and the time at which these figures become stale.
-    backlog_stats: watch::Sender<(BTreeMap<String, BacklogStats>, Instant)>,
+    backlog_stats: watch::Sender<(IndexMap<String, BacklogStats>, Instant)>,
 }
 
 impl Monitor {
@@ -81,7 +82,7 @@ impl Monitor {
             relay,
             alerts,
             stop,
-            backlog_stats: watch::Sender::new((BTreeMap::new(), Instant::now())),
+            backlog_stats: watch::Sender::new((IndexMap::new(), Instant::now())),
         }))
     }
 
@@ -137,8 +138,8 @@ impl Monitor {
     }
 
     /// Returns each consumer's handler times, busy time and last error.
-    pub(crate) fn activity(&self) -> BTreeMap<String, Activity> {
-        let mut all = BTreeMap::<_, Activity>::new();
+    pub(crate) fn activity(&self) -> IndexMap<String, Activity> {
+        let mut all = IndexMap::<_, Activity>::new();
         for (name, counters) in &self.0.consumers {
             all.entry(name.clone()).or_default().add(&counters.activity);
         }
@@ -149,7 +150,7 @@ impl Monitor {
     /// hold up the maximum over all processes.
     pub(crate) fn set_backlog_stats(
         &self,
-        stats: BTreeMap<String, BacklogStats>,
+        stats: IndexMap<String, BacklogStats>,
         lifetime: Duration,
     ) {
         self.0
@@ -180,13 +181,13 @@ impl Monitor {
                 .alerts
                 .iter()
                 .filter(|alert| matches!(alert.kind, BreakerOpen | Failing | Paused))
-                .filter_map(|alert| alert.subject.consumer.as_ref())
+                .filter_map(|alert| alert.subject.consumer.as_deref())
                 .collect();
             let mut needs_attention = health.needs_attention();
             for ((name, now), earlier) in self.activity().into_iter().zip(earlier.values_mut()) {
                 let (backlog, utilization) =
                     (self.backlog_stats(&name), now.utilization_since(earlier));
-                record_consumer(&name, stopped.contains(&name), utilization, backlog);
+                record_consumer(&name, stopped.contains(&*name), utilization, backlog);
                 needs_attention |= backlog.is_behind == Some(true);
                 *earlier = now;
             }

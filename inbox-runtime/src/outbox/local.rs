@@ -4,7 +4,8 @@
 //! - A round reads the record after its messages, so it knows every consumer that started before they were published.
 //! - The rows commit with the mark that their message was sent, so a crash leaves both or neither.
 
-use std::collections::BTreeMap;
+use futures_util::FutureExt as _;
+use indexmap::IndexMap;
 
 use super::outcome::retry_delay;
 use crate::context::Context;
@@ -24,7 +25,7 @@ pub(super) async fn deliver<Db: InboxDatabase>(
     destinations: &Destinations,
     messages: &[OutboxMessage],
 ) -> sqlx::Result<Vec<(i64, PublishOutcome)>> {
-    let mut failures = BTreeMap::new();
+    let mut failures = IndexMap::new();
     for (name, destination) in destinations {
         let messages = Vec::from_iter(messages.iter().filter(|it| it.destination == *name));
         if messages.is_empty() {
@@ -33,7 +34,11 @@ pub(super) async fn deliver<Db: InboxDatabase>(
         let recipients = destination.consumers.keys().map(String::as_str).collect();
         let failure = match destination.consumers.is_empty() {
             true => Some(FailureText::new(NO_CONSUMER)),
-            false => Box::pin(write_rows(cx, session, &messages, &recipients)).await?,
+            false => {
+                write_rows(cx, session, &messages, &recipients)
+                    .boxed()
+                    .await?
+            }
         };
         if let Some(failure) = failure {
             tracing::warn!(

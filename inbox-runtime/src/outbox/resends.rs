@@ -3,8 +3,9 @@
 //! A *sweep* reads them oldest first. It passes no message that is unconfirmed, which preserves their order, except
 //! that it leaves a failing destination to the next sweep.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
+
+use indexmap::IndexMap;
 
 use super::send::SendReport;
 use crate::db::{FullPolls, OutboxMessage, PublishOutcome, ResendPosition};
@@ -71,7 +72,7 @@ impl Resends {
             return;
         }
         self.is_stalled = sent.messages().next().is_none();
-        let mut destinations = BTreeMap::<_, bool>::new();
+        let mut destinations = IndexMap::<_, bool>::new();
         let results = sent.messages().zip(outcomes);
         for (message, (_, outcome)) in results.filter(|(message, _)| message.resend.is_some()) {
             *destinations.entry(&message.destination).or_default() |=

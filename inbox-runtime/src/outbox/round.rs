@@ -295,7 +295,7 @@ async fn wait_until_durable<Db: InboxDatabase>(
 
 /// Returns the server on which everything that was visible is now durable, or `None` if that is not certain.
 async fn pass_barrier<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Option<Server>> {
-    let mut conn = ConnectionGuard::new(cx.pool.acquire().await?);
+    let mut conn = ConnectionGuard::acquire(&cx.pool).await?;
     let flushing = Db::flush(&mut conn.conn, cx.session_config.statements());
     let server = with_timeout(cx.settings.commit_timeout, "COMMIT", flushing)
         .await

@@ -19,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::db::{Destinations, OutboxMessage};
 use crate::observe::{Traces, record_error};
+use crate::task::spawn;
 
 /// How long a round keeps starting calls, and how long it waits after starting the last one.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -203,7 +204,7 @@ impl Sender {
         Call {
             destination,
             rows,
-            task: AbortOnDropHandle::new(tokio::spawn(timed)),
+            task: AbortOnDropHandle::new(spawn(timed)),
         }
     }
 

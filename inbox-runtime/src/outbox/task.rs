@@ -21,6 +21,7 @@ use crate::context::Context;
 use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
 use crate::dispatch::{Backlog, Dispatcher};
 use crate::observe::{AlertKind, RelayTracker, Traces};
+use crate::task::timeout;
 
 /// How long a round waits for another relay's lock before it retries.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
@@ -174,7 +175,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
 
     async fn release_session(&mut self) {
         if let Some(session) = self.session.take() {
-            let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
+            let _ = timeout(STATEMENT_LIMIT, session.release()).await;
         }
     }
 
@@ -226,7 +227,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             self.poll_rows(session.outbox()).await?;
             self.session = Some(session);
         } else {
-            let mut conn = ConnectionGuard::new(self.cx.pool.acquire().await?);
+            let mut conn = ConnectionGuard::acquire(&self.cx.pool).await?;
             let rows = OutboxRows::<Db>::new(&mut conn.conn, self.cx.session_config.statements());
             self.poll_rows(rows).await?;
             conn.done();

@@ -6,6 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
@@ -13,7 +14,7 @@ use super::outcome::Retry;
 use super::report::{commit_failed, infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
-use crate::connection::{STATEMENT_LIMIT, with_timeout};
+use crate::connection::{STATEMENT_LIMIT, with_timeout, with_timeout_unboxed};
 use crate::context::{Context, SessionPurpose, Slot};
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
@@ -137,17 +138,16 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         }
         let cx = self.cx;
         if self.slot.is_none() {
-            self.slot =
-                Box::pin(cx.unless_aborted(WAIT_AFTER_ABORT, cx.sessions.slot(purpose))).await;
+            self.slot = cx
+                .unless_aborted(WAIT_AFTER_ABORT, cx.sessions.slot(purpose))
+                .boxed()
+                .await;
         }
         let slot = self.slot.as_mut().ok_or(Retry::REQUEUE)?;
         if let Some(session) = cx.sessions.take_idle(slot) {
             return Ok(session);
         }
-        let opened = cx
-            .sessions
-            .take_new(slot, Box::pin(cx.open_session()))
-            .await;
+        let opened = cx.sessions.take_new(slot, cx.open_session().boxed()).await;
         let database = cx.monitor.database();
         opened
             .inspect(|_| database.record_up())
@@ -200,7 +200,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     ) -> Result<(Session<Db>, Vec<ClaimOutcome>), Retry> {
         let mut session = self.session().await?;
         let limit = self.cx.settings.claim_timeout + STATEMENT_LIMIT;
-        let results = with_timeout(limit, "the claim", session.claim(claims)).await;
+        let results = with_timeout_unboxed(limit, "the claim", session.claim(claims)).await;
         self.check_claims(session, results).await
     }
 

@@ -32,7 +32,9 @@ async fn transact<Db: InboxDatabase>(
         return skip(conn, group, session, lookahead).await;
     }
     if group.handler.spec.has_steps {
-        return Box::pin(continue_with_steps(conn, group, session, lookahead)).await;
+        return continue_with_steps(conn, group, session, lookahead)
+            .boxed()
+            .await;
     }
     let session = handle(conn, group, session).await?;
     let fence = fence(group, &session);
@@ -46,7 +48,7 @@ async fn continue_with_steps<Db: InboxDatabase>(
     session: Session<Db>,
     lookahead: &mut dyn Lookahead,
 ) -> Result<Finished, Abort<Db>> {
-    let suspended = Box::pin(run_steps(conn, group, session)).await?;
+    let suspended = run_steps(conn, group, session).boxed().await?;
     let _share = conn
         .wait_for_share(group.handler.session_share.as_ref())
         .await;
@@ -84,7 +86,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
                     // Recovery can take long, and other workers could run the next group meanwhile.
                     conn.claimed_ahead = None;
                     lookahead.cancel();
-                    Box::pin(recover(conn, &mut group, abort, recovery)).await
+                    recover(conn, &mut group, abort, recovery).boxed().await
                 }
             },
         };

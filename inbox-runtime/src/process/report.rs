@@ -12,7 +12,7 @@ use crate::observe::{AlertKind, Event};
 /// Runs statements within their time limit. After an error the caller must drop the session, as `?` does.
 pub(super) async fn statement<T>(
     what: &'static str,
-    statements: impl Future<Output = Result<T, sqlx::Error>>,
+    statements: impl Future<Output = Result<T, sqlx::Error>> + Send,
 ) -> Result<T, Retry> {
     let result = with_timeout(STATEMENT_LIMIT, what, statements).await;
     result.map_err(|error| infrastructure(what, &error))
@@ -22,7 +22,7 @@ pub(super) async fn statement<T>(
 pub(super) async fn storing<Db: InboxDatabase, T>(
     message: &Message<'_>,
     what: &'static str,
-    statement: impl Future<Output = Result<T, sqlx::Error>>,
+    statement: impl Future<Output = Result<T, sqlx::Error>> + Send,
 ) -> Result<T, Retry> {
     let result = with_timeout(STATEMENT_LIMIT, what, statement).await;
     result.map_err(|error| match Db::classify(&error) {
@@ -47,7 +47,7 @@ pub(crate) fn not_stored(message: &Message<'_>, what: &str, error: &sqlx::Error)
 
 /// Like [`statement`], for one that returns whether a stored message still has its lease.
 pub(super) async fn guarded(
-    is_held: impl Future<Output = Result<bool, sqlx::Error>>,
+    is_held: impl Future<Output = Result<bool, sqlx::Error>> + Send,
 ) -> Result<(), Retry> {
     let is_held = statement("checking the lease", is_held).await?;
     is_held.then_some(()).ok_or_else(lease_lost)

@@ -183,7 +183,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         };
         let mut session = self.conn.step_session().await?;
         let limit = cx.settings.claim_timeout + cx.settings.commit_timeout;
-        let writing = Box::pin(session.write_step(&cx.begin, &write));
+        let writing = session.write_step(&cx.begin, &write);
         let written = with_timeout(limit, what, writing).await;
         let state = written.map_err(|error| commit_failed::<Db>(what, &error))?;
         self.conn.keep_committed(session, None);

@@ -21,6 +21,7 @@ use crate::db::{
 use crate::dispatch::{Dispatcher, Route};
 use crate::observe::AlertKind;
 use crate::process::LeasedRow;
+use crate::task::timeout;
 
 /// How long a round waits for a lock, and how soon a write to a locked row is retried. Renewals wait meanwhile.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -104,7 +105,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 session.release().await;
             }
         };
-        let _ = tokio::time::timeout(STATEMENT_LIMIT, ending).await;
+        let _ = timeout(STATEMENT_LIMIT, ending).await;
     }
 
     /// Returns `false` when the shutdown has begun and no lease is left.
@@ -185,7 +186,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         )
         .await?;
         if !self.local_heads.is_empty() {
-            let removing = Box::pin(self.remove_local_heads(&mut session));
+            let removing = self.remove_local_heads(&mut session);
             with_timeout(STATEMENT_LIMIT, "advancing ordering keys", removing).await?;
         }
         if self.dispatcher.backlog.has_stale.take() {
@@ -208,7 +209,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
             self.session = Some(session);
         } else {
-            let _ = tokio::time::timeout(STATEMENT_LIMIT, session.release()).await;
+            let _ = timeout(STATEMENT_LIMIT, session.release()).await;
         }
         Ok(())
     }

@@ -133,7 +133,7 @@ impl<Db: InboxDatabase> Leases<Db> {
 
     /// Marks the leases of all other rows as lost, so that their messages do not start.
     pub(super) fn keep_only(&self, rows: &[i64]) {
-        let rows = BTreeSet::from_iter(rows);
+        let rows = BTreeSet::from_iter(rows.iter().copied());
         for held in self.lock().held.values_mut() {
             held.is_lost |= !rows.contains(&held.row.lease.row);
         }

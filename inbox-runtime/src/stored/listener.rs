@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::backoff;
 use crate::db::{InboxDatabase, Notification};
 use crate::dispatch::Dispatcher;
+use crate::task::timeout;
 
 /// A connection that only listens does not notice that the network has dropped it, so it is replaced this often.
 const LIFETIME: Duration = Duration::from_mins(3);
@@ -30,7 +31,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
         );
         if let Some(Ok(lost)) = dispatcher
             .cx
-            .unless_stopped(tokio::time::timeout(LIFETIME, listening))
+            .unless_stopped(timeout(LIFETIME, listening))
             .await
         {
             failures = failures.saturating_add(1);

@@ -80,7 +80,7 @@ impl<Db: InboxDatabase> Poller<Db> {
     async fn poll(&mut self) -> sqlx::Result<Duration> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let lanes = &dispatcher.backlog.lanes;
-        let mut conn = ConnectionGuard::new(dispatcher.cx.pool.acquire().await?);
+        let mut conn = ConnectionGuard::acquire(&dispatcher.cx.pool).await?;
         let mut rows =
             StoredRows::<Db>::new(&mut conn.conn, dispatcher.cx.session_config.statements());
         let (began, is_full) = (Instant::now(), self.full_polls.time_left().is_zero());

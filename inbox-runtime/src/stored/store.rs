@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -148,12 +149,13 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
             Ok(StoreOutcome::Known(_)) => Ok(Finished::Duplicate),
             Ok(StoreOutcome::Late) => {
                 let Placement { subscriber, id, .. } = &arrival.placement;
-                Box::pin(dead_letter_late(
+                dead_letter_late(
                     &mut settler.conn,
                     &subscriber.handler,
                     arrival.job.message(),
                     id,
-                ))
+                )
+                .boxed()
                 .await
             }
             Err(_) if count > 1 => Err(Retry::new(Cause::Regroup(count.div_ceil(2)))),

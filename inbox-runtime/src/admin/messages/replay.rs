@@ -84,7 +84,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         &self,
         filter: &Filter,
         request: ReplayRequest<'_>,
-        progress: impl FnMut(Progress) + Send,
+        mut progress: impl FnMut(Progress) + Send,
     ) -> Result<ReplayReport, AdminError> {
         check_filter(filter, "replaying processed messages", &[STORED])?;
         check_names_consumers(filter)?;
@@ -101,10 +101,10 @@ impl<Db: InboxDatabase> Messages<Db> {
             .read_messages(|rows, _| Box::pin(rows.replay_record(request.id)));
         let Some(record) = reading.await? else {
             // The first batch creates the replay's record, which is its audit entry.
-            return self.queue_all(filter, request, None, progress).await;
+            return self.queue_all(filter, request, None, &mut progress).await;
         };
         check_same_filter(&record, filter)?;
-        let work = self.queue_all(filter, request, Some(record), progress);
+        let work = self.queue_all(filter, request, Some(record), &mut progress);
         let action = format!("continue replay {:?}", request.id);
         self.admin
             .audited(request.by, action, work, ToString::to_string)
@@ -116,7 +116,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         filter: &Filter,
         request: ReplayRequest<'_>,
         mut record: Option<ReplayRecord>,
-        mut progress: impl FnMut(Progress) + Send,
+        progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<ReplayReport, AdminError> {
         let (admin, subject) = (&self.admin, &format!("replay {:?}", request.id));
         let (mut scan, mut total) = (Scan::new(filter), 0);

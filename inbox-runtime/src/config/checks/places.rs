@@ -1,11 +1,12 @@
 //! Checks the transform of a source, and the places from which it and its handlers read values.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::slice::from_ref;
 
 use inbox_core::__internal::{HandlerSpec, broker_side_identifier, broker_side_time};
 use inbox_core::Place;
 use inbox_core::adapter::{Peer, Purpose};
+use indexmap::IndexMap;
 
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
@@ -36,7 +37,7 @@ pub(super) fn handler_problems<Db: InboxDatabase>(
     config: &Config<Db>,
     spec: &HandlerSpec,
 ) -> Vec<String> {
-    let mut sources_of = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut sources_of = IndexMap::<_, BTreeSet<_>>::new();
     for (name, source) in config
         .all_sources()
         .filter(|(name, _)| listens_to(spec, name))

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use inbox_core::Place;
 use inbox_core::adapter::Peer;
+use indexmap::IndexMap;
 
 use super::places;
 use crate::config::values::{Config, identifies_for};
@@ -146,7 +147,7 @@ fn check_listeners<Db: InboxDatabase>(
 /// A consumer with several sources must know whether an id means the same message in all of them.
 fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
     // Groups the consumers by the names and scopes of their sources, to report each combination once.
-    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut groups: IndexMap<_, Vec<_>> = IndexMap::new();
     for consumer in config.consumers() {
         let mut scopes = BTreeMap::new();
         for (name, source) in config.all_sources() {

@@ -1,7 +1,9 @@
 //! Prevents a canceled future from returning a connection with an open transaction to the pool.
 
-use sqlx::Database;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use sqlx::pool::PoolConnection;
+use sqlx::{Database, Pool};
 
 /// A connection that returns to the pool only when its transaction is known to have ended.
 ///
@@ -19,6 +21,12 @@ impl<Db: Database> ConnectionGuard<Db> {
             conn,
             is_done: false,
         }
+    }
+
+    /// Takes a connection from the pool. The future is boxed, because it contains all of the driver's login code.
+    #[inline(never)] // See `precompiled`.
+    pub(crate) fn acquire(pool: &Pool<Db>) -> BoxFuture<'static, sqlx::Result<Self>> {
+        pool.acquire().map_ok(Self::new).boxed()
     }
 
     /// Returns the connection to the pool.

@@ -1,11 +1,11 @@
 //! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
 
 use std::marker::PhantomData;
-use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
-use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, StreamExt as _};
 use inbox_core::__internal::driver;
 use smallvec::SmallVec;
 use sqlx::{Column as _, Database, Either};
@@ -23,14 +23,16 @@ tokio::task_local! {
 }
 
 /// The future is boxed, because nested callers would overflow the stack in debug builds.
-pub(crate) type Uncached<F> = TaskLocalFuture<(), Pin<Box<F>>>;
+pub(crate) type Uncached<'a, T> = TaskLocalFuture<(), BoxFuture<'a, T>>;
 
 /// Keeps every [`Query`] of `work` out of the driver's cache, which cannot be turned off on an open connection.
 ///
 /// A cached statement stays on the server session, under a name that every sqlx connection uses. Behind a pooler,
 /// another client then fails to prepare its own statement, or runs this one in its place.
-pub(crate) fn without_statement_cache<F: Future>(work: F) -> Uncached<F> {
-    UNCACHED.scope((), Box::pin(work))
+pub(crate) fn without_statement_cache<'a, T>(
+    work: impl Future<Output = T> + Send + 'a,
+) -> Uncached<'a, T> {
+    UNCACHED.scope((), work.boxed())
 }
 
 /// Operations that sqlx offers for a generic database only with a long list of bounds.

@@ -1,12 +1,12 @@
 //! Measures the backlog and the size of the tables. Counts are bounded, and nothing is locked.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use inbox_core::schema::TableKind;
+use indexmap::IndexMap;
 
 use super::retention::{Expiry, PurgeTarget, is_needed};
 use crate::db::database::Storage;
@@ -133,7 +133,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
     /// Counts each recorded consumer's messages that only wait for their turn, up to [`OutboxSize::MAX_COUNT`].
     ///
     /// This needs a transaction, and changes the planner's settings for the rest of it.
-    pub(crate) async fn due(&mut self) -> sqlx::Result<BTreeMap<String, u64>> {
+    pub(crate) async fn due(&mut self) -> sqlx::Result<IndexMap<String, u64>> {
         // With a large backlog, PostgreSQL would spend as long compiling the count as running it.
         if !Db::BY_INDEX.is_empty() {
             run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
@@ -142,7 +142,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
             "SELECT consumer_name FROM {}",
             self.tables.consumers
         ));
-        let mut due = BTreeMap::new();
+        let mut due = IndexMap::new();
         for row in names.uncached().all(self.conn).await? {
             let consumer = row.text(0)?;
             let select = self.select_due(&consumer);

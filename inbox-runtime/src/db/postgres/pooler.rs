@@ -2,6 +2,7 @@
 //!
 //! The probes leave nothing on a session, because it may be another program's next.
 
+use futures_util::FutureExt as _;
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
 use super::errors::{DUPLICATE_STATEMENT, sqlstate};
@@ -14,7 +15,7 @@ const FIND_OWN_NAME: &str = "SELECT 1 FROM pg_prepared_statements \
      WHERE starts_with(name, 'sqlx_') AND statement = current_query()";
 
 pub(super) async fn check(pool: &PgPool, is_expected: bool) -> sqlx::Result<()> {
-    let mut conn = ConnectionGuard::new(pool.acquire().await?);
+    let mut conn = ConnectionGuard::acquire(pool).await?;
     let problem = if !shares_sessions(&mut conn.conn, pool).await? {
         None
     } else if !is_expected {
@@ -40,7 +41,7 @@ async fn shares_sessions(conn: &mut PgConnection, pool: &PgPool) -> sqlx::Result
     let mut other = match pool.options().get_max_connections() {
         1 => None,
         // The application may be using all other connections.
-        _ => pool.acquire().await.ok(),
+        _ => pool.acquire().boxed().await.ok(),
     };
     let own = session_of(conn).await?;
     // Other clients can hide the sharing by chance.

@@ -3,10 +3,10 @@
 //! Each reader has a row for its latest gap, and another for the gap that an operator last cleared. Processes write
 //! only the first and operators only the second, so clearing cannot overwrite a new loss.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::adapter::Gap;
+use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -64,8 +64,8 @@ impl<Db: Dialect> ReportRows<'_, Db> {
     /// Returns when each source's first open gap was found, and the detail of its latest one.
     pub(crate) async fn gap_alerts(
         &mut self,
-    ) -> sqlx::Result<BTreeMap<String, (SystemTime, String)>> {
-        let mut alerts = BTreeMap::new();
+    ) -> sqlx::Result<IndexMap<String, (SystemTime, String)>> {
+        let mut alerts = IndexMap::new();
         // The newest gap comes first.
         for Timestamped { report, written_at } in self.open_gaps().await? {
             let (since, _) = alerts

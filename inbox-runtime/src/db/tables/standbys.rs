@@ -3,15 +3,17 @@
 //! Standbys belong to the consumer, not to a process. `build()` adds them to its record, and only an operator removes
 //! them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
+
+use indexmap::IndexMap;
 
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{ColumnIndex, Row};
 use crate::db::values::owner::Owner;
 
 /// The standbys of each record that has any.
-pub(crate) type RecordedStandbys = BTreeMap<Owner, Standbys>;
+pub(crate) type RecordedStandbys = IndexMap<Owner, Standbys>;
 
 /// Requires at least `count` standbys, including all of `names`. The default requires none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Deserialize)]

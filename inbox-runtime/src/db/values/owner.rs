@@ -1,7 +1,7 @@
 //! The owners of records, and of the rows that a record's retention applies to.
 
 /// The outbox or a consumer.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Owner {
     Outbox,
     Consumer(String),

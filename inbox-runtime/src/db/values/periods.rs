@@ -10,6 +10,19 @@ use crate::db::driver::time::{from_micros, seconds};
 pub(crate) struct Periods(Vec<Range<SystemTime>>);
 
 impl Periods {
+    fn new(mut periods: Vec<Range<SystemTime>>) -> Self {
+        periods.retain(|it| !it.is_empty());
+        periods.sort_by_key(|it| it.start);
+        let mut merged = Vec::<Range<SystemTime>>::new();
+        for period in periods {
+            match merged.last_mut() {
+                Some(last) if period.start <= last.end => last.end = last.end.max(period.end),
+                _ => merged.push(period),
+            }
+        }
+        Self(merged)
+    }
+
     /// Parses a JSON array with the start and the end of each period, in seconds since 1970.
     pub(in crate::db) fn from_json(json: &str) -> sqlx::Result<Self> {
         let pairs: Vec<[i64; 2]> =
@@ -59,15 +72,6 @@ impl Periods {
 
 impl FromIterator<Range<SystemTime>> for Periods {
     fn from_iter<I: IntoIterator<Item = Range<SystemTime>>>(periods: I) -> Self {
-        let mut sorted = Vec::from_iter(periods.into_iter().filter(|it| !it.is_empty()));
-        sorted.sort_by_key(|it| it.start);
-        let mut merged = Vec::<Range<SystemTime>>::new();
-        for period in sorted {
-            match merged.last_mut() {
-                Some(last) if period.start <= last.end => last.end = last.end.max(period.end),
-                _ => merged.push(period),
-            }
-        }
-        Self(merged)
+        Self::new(Vec::from_iter(periods))
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::{
     Cause, ConsumerName, ErrorClass, RunningCall, StatementFault, Target, WorkerTx, chain,
 };
@@ -163,7 +164,7 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
     pub async fn open(pool: &Pool<Db>, config: Arc<SessionConfig<Db>>) -> sqlx::Result<Self> {
         // This future is large, and each caller's stack frame would hold several copies of it in a debug build.
-        let conn = Box::pin(pool.acquire()).await?;
+        let conn = pool.acquire().boxed().await?;
         let tx = WorkerTx::new(conn, Arc::clone(&config.target), config.fault.clone());
         let backend = Db::prepare(tx, Arc::clone(&config.statements), pool).await?;
         Ok(Self {
@@ -235,7 +236,9 @@ impl<Db: InboxDatabase> Session<Db> {
         if let [claim] = claims.claims
             && let Some(name) = claim.rerun
         {
-            let outcome = Box::pin(rerun::lock::<Db>(&mut self.backend, claim.key, name)).await?;
+            let outcome = rerun::lock::<Db>(&mut self.backend, claim.key, name)
+                .boxed()
+                .await?;
             self.holds_committed_claim = outcomes == [ClaimOutcome::Duplicate];
             return Ok(vec![outcome]);
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -24,10 +25,11 @@ impl<T: Send + 'static> Delayed<T> {
     pub(crate) fn push(&self, item: T, delay: Duration) {
         let submit = Arc::clone(&self.submit);
         let stop = self.stop.clone();
-        self.timers.spawn(async move {
+        let waiting = async move {
             stop.run_until_cancelled(tokio::time::sleep(delay)).await;
             submit(item);
-        });
+        };
+        self.timers.spawn(waiting.boxed());
     }
 
     /// Waits until every item has been submitted.

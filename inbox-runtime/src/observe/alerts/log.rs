@@ -1,8 +1,8 @@
 //! Logs health alerts as errors once they have lasted for minutes. Brief problems cause only warnings.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use indexmap::IndexMap;
 use tokio::time::{Instant, sleep};
 
 use super::active::Alerts;
@@ -32,14 +32,14 @@ const REPEAT: Duration = Duration::from_mins(1);
 /// Logs each alert as an error every minute once it has lasted for [`ALERT_AFTER`]. Runs until dropped.
 pub(crate) async fn log_alerts(alerts: &Alerts) {
     // For each alert of the last check: when to log it next, and whether it has been logged.
-    let mut schedule = BTreeMap::new();
+    let mut schedule = IndexMap::new();
     loop {
         sleep(CHECK_INTERVAL).await;
         let now = Instant::now();
         let mut previous = std::mem::take(&mut schedule);
         for alert in alerts.all() {
             let key = (alert.kind, alert.subject.clone());
-            let next = match previous.remove(&key) {
+            let next = match previous.swap_remove(&key) {
                 None => (now + ALERT_AFTER, false),
                 Some(next @ (log_at, _)) if now < log_at => next,
                 Some(_) => {

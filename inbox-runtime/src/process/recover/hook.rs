@@ -23,6 +23,7 @@ use crate::process::handler::Registered;
 use crate::process::outcome::{Cause, Fault, Retry};
 use crate::process::report::statement;
 use crate::process::stages::{Fence, outcome_of_timeout};
+use crate::task::timeout;
 
 /// The minimum time for which a dead letter waits for its hook. The next pass may run the handler again.
 const MIN_DELAY: Duration = Duration::from_secs(3);
@@ -113,7 +114,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 let fence = Fence::of_one(key, Isolation::ReadCommitted, &session);
                 let (request, has_published) = (fence.request(), session.has_published());
                 let committing = session.fence_and_commit(&request, None);
-                let committed = tokio::time::timeout(cx.settings.commit_timeout, committing).await;
+                let committed = timeout(cx.settings.commit_timeout, committing).await;
                 match committed
                     .map_or_else(|_| outcome_of_timeout(&session), |(outcome, _)| outcome)
                 {

@@ -12,6 +12,7 @@ mod policy;
 mod reclaim;
 
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
 
 pub(crate) use self::dead_letter::{
     Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload,
@@ -143,5 +144,5 @@ pub(super) async fn resume<Db: InboxDatabase>(
             _ => Err(Retry::ALONE),
         }
     };
-    Some(Box::pin(resolving).await)
+    Some(resolving.boxed().await)
 }

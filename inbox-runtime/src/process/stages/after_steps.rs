@@ -2,6 +2,8 @@
 
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
+
 use super::claim::insert_claims;
 use super::handle::{abort, set_causes};
 use super::starts::Start;
@@ -44,7 +46,10 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     let message = member.incoming(cx, handler);
     let in_steps = handler.spec.timeout.saturating_sub(suspended.time_left);
     let resumed = Instant::now();
-    let finished = Box::pin(suspended.finish(cx, handler, message, session)).await;
+    let finished = suspended
+        .finish(cx, handler, message, session)
+        .boxed()
+        .await;
     handler.counters.record_call(in_steps + resumed.elapsed());
     let (session, called) = finished.map_err(Abort::Failed)?;
     let handled = called.and_then(|returned| {

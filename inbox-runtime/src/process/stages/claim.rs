@@ -4,6 +4,8 @@
 
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
+
 use super::leases;
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
@@ -23,7 +25,9 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     let start = starts::count(conn, group).await?;
     let mut session = insert_claims(conn, group, start).await?;
     if start == Start::Suspect || group.claimed().any(Member::may_have_run) {
-        session = Box::pin(check_earlier_runs(conn, group, session, start)).await?;
+        session = check_earlier_runs(conn, group, session, start)
+            .boxed()
+            .await?;
     }
     if group.has_no_claim() {
         return Ok(session);
@@ -113,7 +117,7 @@ async fn check_earlier_runs<Db: InboxDatabase>(
     // Claim first, so that other workers do not stop for a message that will not run anyway.
     if start == Start::Suspect && group.claimed().any(|member| member.blocked().is_none()) {
         conn.roll_back(session).await;
-        Box::pin(starts::count_exclusively(conn, group)).await?;
+        starts::count_exclusively(conn, group).boxed().await?;
         session = insert_claims(conn, group, start).await?;
     }
     Ok(session)

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::{ErrorClass, with_middleware};
 use inbox_core::extract::Incoming;
 use inbox_core::handler::Response;
@@ -36,7 +37,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     };
     match handled {
         Ok(()) => Ok(session),
-        Err(unhandled) => Err(Box::pin(abort(conn, group, session, unhandled)).await),
+        Err(unhandled) => Err(abort(conn, group, session, unhandled).boxed().await),
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) async fn hold<Db: InboxDatabase>(
         });
     let leases: Vec<_> = rows.map(|row| row.lease).collect();
     for lease in leases {
-        Box::pin(guarded(session.messages().hold(lease))).await?;
+        guarded(session.messages().hold(lease)).await?;
     }
     Ok(())
 }
@@ -44,12 +44,12 @@ pub(super) async fn record_rerun<Db: InboxDatabase>(
     let (Some(row), Some(won)) = (message.rerun_row(), member.won()) else {
         return Ok(());
     };
-    Box::pin(guarded(session.messages().hold(row.lease))).await?;
+    guarded(session.messages().hold(row.lease)).await?;
     let claim = Claim::new(member.key(group.handler), message.content).for_rerun(message.rerun);
-    Box::pin(statement(
+    statement(
         "recording the rerun",
         session.record_rerun(&claim, won.mark),
-    ))
+    )
     .await
 }
 

@@ -1,7 +1,9 @@
 //! Skips duplicates, after verifying that the claim exists and comparing its payload hash.
 
+use futures_util::FutureExt as _;
+
 use super::response;
-use crate::connection::{STATEMENT_LIMIT, with_timeout};
+use crate::connection::{STATEMENT_LIMIT, with_timeout_unboxed};
 use crate::context::Context;
 use crate::db::{ClaimKey, ExistingClaim, InboxDatabase, Session};
 use crate::process::connection::Connection;
@@ -28,13 +30,13 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     let skipped = {
         let (keys, claims) = (duplicates(group), next.as_ref().map(GroupClaims::as_claims));
         let limit = STATEMENT_LIMIT + conn.claim_time(claims.as_ref());
-        with_timeout(limit, READING, session.skip(&keys, claims.as_ref())).await
+        with_timeout_unboxed(limit, READING, session.skip(&keys, claims.as_ref())).await
     };
     let (existing, results) = skipped.map_err(|error| infrastructure(READING, &error))?;
     conn.keep_committed(session, results);
     compare(conn.cx, group, existing)?;
     if response::get(group).is_some() {
-        Box::pin(response::load(conn, group)).await?;
+        response::load(conn, group).boxed().await?;
     }
     Ok(Finished::Duplicate)
 }

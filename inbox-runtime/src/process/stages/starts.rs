@@ -4,6 +4,8 @@
 //! for another message's crash. Until then it runs next to the others, because most crashes are no message's fault. A
 //! redelivery is always alone in its group.
 
+use futures_util::FutureExt as _;
+
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{InboxDatabase, Session};
 use crate::process::connection::Connection;
@@ -30,7 +32,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     if !member.message.is_redelivered || member.message.history.has_open_start {
         return Ok(Start::Ordinary);
     }
-    Box::pin(write(conn, group, Start::Ordinary)).await
+    write(conn, group, Start::Ordinary).boxed().await
 }
 
 /// Returns `true` if a copy holds a step's lease. It has no claim during a call, so its open start looks like a crash.
@@ -113,10 +115,7 @@ pub(in crate::process) async fn end<Db: InboxDatabase>(
             return;
         };
         let forgetting = session.forget_start(&conn.cx.begin, member.key(handler), is_duplicate);
-        if statement("ending the start", Box::pin(forgetting))
-            .await
-            .is_ok()
-        {
+        if statement("ending the start", forgetting).await.is_ok() {
             conn.keep(session);
             member.message.history.has_open_start = false;
             return;

@@ -4,8 +4,6 @@
 
 use inbox_core::__internal::{StoredId, stored_id};
 
-use super::lease::Lease;
-use super::message::StoredKey;
 use super::rows::StoredRows;
 use super::scan::RECEIVED;
 use crate::db::database::Storing;
@@ -152,23 +150,6 @@ impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn is_done(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         let row = self.lock_row(key).await?;
         Ok(row.is_some_and(|row| row.status == "done"))
-    }
-
-    /// Deletes a leased row, and advances its ordering key. Returns `false` if the lease was lost.
-    pub(crate) async fn remove_leased(
-        &mut self,
-        consumer: &str,
-        lease: Lease,
-        ordering_key: Option<&StoredKey>,
-    ) -> sqlx::Result<bool> {
-        self.lock_order(consumer).await?;
-        if !self.hold(lease).await? {
-            return Ok(false);
-        }
-        self.remove(&[lease]).await?;
-        self.reorder(consumer, ordering_key.map(StoredKey::as_str).as_slice())
-            .await?;
-        Ok(true)
     }
 
     /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key. The row of a rerun

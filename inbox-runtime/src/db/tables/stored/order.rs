@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::lease::FinishedHead;
+use super::lease::{FinishedHead, Lease};
 use super::message::StoredKey;
 use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::database::Storing;
@@ -75,12 +75,29 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(count == 0 || self.update_unlocked(&changes, &has_id(heads)).await? == count)
     }
 
+    /// Deletes a leased row, and advances its ordering key. Returns `false` if the lease was lost.
+    pub(crate) async fn remove_leased(
+        &mut self,
+        consumer: &str,
+        lease: Lease,
+        ordering_key: Option<&StoredKey>,
+    ) -> sqlx::Result<bool> {
+        self.lock_order(consumer).await?;
+        if !self.hold(lease).await? {
+            return Ok(false);
+        }
+        self.remove(&[lease]).await?;
+        self.reorder(consumer, ordering_key.map(StoredKey::as_str).as_slice())
+            .await?;
+        Ok(true)
+    }
+
     /// Like [`advance`](Self::advance), for an operator action. The action may have requeued older rows, so a pending
     /// head returns to `waiting` first. This waits for locked rows, because it leaves no reminder.
     pub(super) async fn reorder(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<()> {
-        for key in BTreeSet::from_iter(keys) {
+        for key in BTreeSet::from_iter(keys.iter().copied()) {
             let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
-            if let Some(first) = first.id(consumer).id(*key).optional(self.conn).await?
+            if let Some(first) = first.id(consumer).id(key).optional(self.conn).await?
                 && first.text(1)? == "pending"
             {
                 let head = format!("{} AND status = 'pending'", has_id([first.integer(0)?]));
