@@ -29,7 +29,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [tests/run, tests/run --all]
+        command: [tests/run, tests/run --all, tests/run --matrix oldest newest]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -119,7 +119,7 @@ jobs:
         run: |
           sudo apt-get update && sudo apt-get install --yes musl-tools
           echo TARGET_CC=musl-gcc >>"$GITHUB_ENV"
-      - run: cargo build --locked --release --target "$TARGET" -p inbox-runtime --features cli --bin inbox
+      - run: cargo build --locked --release --target "$TARGET" -p inbox-console --features cli
       - name: Check the version, and create the archive
         run: |
           cp "target/$TARGET/release/$PROGRAM" .

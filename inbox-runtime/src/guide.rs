@@ -13,7 +13,7 @@
         feature = "kafka",
         feature = "nats",
         feature = "prost",
-        feature = "dashboard",
+        feature = "admin",
         feature = "testing"
     )
 ))]

@@ -9,6 +9,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(feature = "admin")]
 use crate::admin::Admin;
 use crate::context::Context;
 use crate::db::InboxDatabase;
@@ -99,6 +100,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
     }
 
     /// Returns an [`Admin`] for this inbox's tables. It stays usable while the inbox runs, and afterward.
+    #[cfg(feature = "admin")]
     #[must_use]
     pub fn admin(&self) -> Admin<Db> {
         Admin::of(&self.cx)

@@ -87,7 +87,8 @@
 //!
 //! - [`TestInbox`](testing::TestInbox) runs handlers in tests, with duplicates, crashes and a simulated clock.
 //! - [`Monitor`](monitor::Monitor) provides counters and health checks.
-//! - [`Admin`](admin::Admin) manages dead letters, stored messages and the outbox.
+//! - [`Admin`](admin::Admin) manages dead letters, stored messages and the outbox. The `inbox-console` crate builds
+//!   [a CLI and a dashboard](guide::operating) on it.
 //!
 //! A library that only defines handlers can depend on `inbox-core` instead, which has the attribute and `Tx` but no
 //! broker clients.
@@ -112,19 +113,22 @@
 //! | `cron` | [`brokers::cron`], a source of scheduled messages |
 //! | `webhooks` | [`brokers::webhooks`]: webhooks and idempotent endpoints as axum 0.8 routers |
 //! | `metrics` | [Metrics](guide::monitoring) through the `metrics` facade |
-//! | `dashboard` | [`Dashboard`](dashboard::Dashboard), a web interface for operators, as an axum 0.8 router |
-//! | `cli` | [The `inbox` command-line tool](guide::operating), for `cargo install` |
+//! | `admin` | The [`admin`] module and [`Inbox::admin`], for your own operator tools |
 //! | `testing` | The [`testing`] module and [`brokers::memory`], for testing your handlers |
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// `Admin` reads the reports and records that the other modules define.
+#![cfg_attr(
+    not(feature = "admin"),
+    allow(dead_code, unreachable_pub, unused_imports)
+)]
 
+#[cfg(feature = "admin")]
 pub mod admin;
 mod backoff;
 mod barrier;
 pub mod brokers;
 pub mod config;
 mod connection;
-#[cfg(feature = "dashboard")]
-mod console;
 mod context;
 mod db;
 mod dispatch;
@@ -146,9 +150,6 @@ pub mod testing;
 mod wording;
 
 pub use config::builder::InboxBuilder;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use console::cli;
 pub use db::InboxDatabase;
 pub use dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
 pub use inbox::Inbox;
@@ -177,12 +178,6 @@ pub mod adapter {
         Gap, Peer, Purpose, QueueDepth, Reply, Reservation, Settle, SettleError, SettleToken,
         Source, SourceError,
     };
-}
-
-/// A web interface for operators.
-#[cfg(feature = "dashboard")]
-pub mod dashboard {
-    pub use crate::console::Dashboard;
 }
 
 /// Counters, health checks, alerts and trace propagation. Start with [`Monitor`](monitor::Monitor).

@@ -28,8 +28,22 @@ pub(crate) fn count_of(count: u64, noun: &str) -> String {
     format!("{count} {noun}{plural}")
 }
 
-/// Parses a whole number and a unit, such as `200ms` or `15d`.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
+/// Parses a duration as [`InboxSettings`](crate::config::InboxSettings) and the CLI do.
+///
+/// The text is a whole number followed by `ms`, `s`, `m`, `h` or `d`. Returns `None` for anything else, or if the
+/// number is too large.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// use inbox_runtime::config::parse_duration;
+///
+/// assert_eq!(parse_duration("90s"), Some(Duration::from_secs(90)));
+/// assert_eq!(parse_duration("1.5m"), None);
+/// ```
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
     let units = [
         ("ms", 1),
         ("s", 1_000),

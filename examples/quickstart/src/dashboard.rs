@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
+use inbox_console::Dashboard;
 use inbox_runtime::admin::Admin;
 use inbox_runtime::brokers::memory::MemoryBroker;
-use inbox_runtime::dashboard::Dashboard;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{BoxError, shutdown_signal};
 use sqlx::SqlitePool;
@@ -43,7 +43,7 @@ pub(crate) async fn show(pool: SqlitePool, file: &Path, screen: &Screen) -> Resu
     screen.line(&format!(
         "\nThe shop now takes ten orders per second, for an hour or until you press Ctrl-C. Watch it:\n\n  \
          in a browser:    http://{}/\n  \
-         in a terminal:   cargo install --path inbox-runtime --features cli\n                   \
+         in a terminal:   cargo install --path inbox-runtime/console --features cli\n                   \
          export DATABASE_URL='sqlite:{}'\n                   \
          inbox status --watch",
         listener.local_addr()?,

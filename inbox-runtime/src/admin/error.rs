@@ -240,8 +240,24 @@ pub enum AdminError {
 inbox_core::debug_as_display!(AdminError);
 
 impl AdminError {
-    /// Returns `true` if a bulk action can continue with the next entry.
-    pub(crate) const fn concerns_one_entry(&self) -> bool {
+    /// Returns `true` if the error is about one dead letter or message, so an action on several can continue.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// for id in [7, 8, 9] {
+    ///     match admin.dead_letters().discard(id, "ada").await {
+    ///         Err(error) if error.concerns_one_entry() => eprintln!("{error}"),
+    ///         result => result?,
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub const fn concerns_one_entry(&self) -> bool {
         matches!(
             self,
             Self::DeadLetterNotFound { .. }

@@ -10,8 +10,21 @@ use crate::db::{InboxDatabase, address, read_namespace, read_server_name};
 use crate::maintenance::reports::ProcessReport;
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Returns the part of the installation's name that is known even if the database is down.
-    pub(crate) fn address(&self) -> String {
+    /// Returns the part of the [installation's name](Self::installation) that is known even if the database is down.
+    ///
+    /// It describes where the tables are, and contains no credentials.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let name = admin.installation().await.unwrap_or_else(|_| admin.address());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn address(&self) -> String {
         address::<Db>(&self.pool.connect_options(), self.statements())
     }
 

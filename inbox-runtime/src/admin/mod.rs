@@ -24,6 +24,8 @@ mod messages;
 mod outbox;
 mod partitions;
 mod pool;
+#[cfg(not(test))]
+pub(crate) mod precompiled;
 mod purge;
 mod results;
 mod scopes;

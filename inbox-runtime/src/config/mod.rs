@@ -17,3 +17,4 @@ pub use loaded::InboxSettings;
 pub use crate::settings::{
     CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy,
 };
+pub use crate::wording::parse_duration;

@@ -15,9 +15,15 @@
 
 // Some types are public only for `testing::storage`.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub))]
-// Some items are used by only one database, the test kit or the CLI. `cli` enables all databases.
+// Some items are used by only one database, the test kit or `Admin`.
 #![cfg_attr(
-    not(all(feature = "cli", feature = "testing")),
+    not(all(
+        feature = "postgres",
+        feature = "mysql",
+        feature = "sqlite",
+        feature = "admin",
+        feature = "testing"
+    )),
     allow(dead_code, unused_imports, unused_macros)
 )]
 
@@ -40,18 +46,24 @@ pub use driver::begin::Begin;
 pub(crate) use driver::begin::IDLE_MARGIN;
 pub(crate) use driver::guard::ConnectionGuard;
 pub(crate) use driver::query::{Uncached, without_statement_cache};
+#[cfg(feature = "admin")]
 pub(crate) use operations::address::{address, read_server_name};
+#[cfg(feature = "admin")]
 pub use operations::find::{MessageRecord, RecordKind};
+#[cfg(feature = "admin")]
 pub(crate) use operations::find::{Search, existing_ids};
 pub(crate) use operations::retention::{Expiry, PurgeBatch, PurgePosition, Purged, read_expiries};
 pub use operations::statistics::Unfinished;
 pub(crate) use operations::statistics::{StatisticsRows, TableSize};
+#[cfg(feature = "testing")]
 pub(crate) use operations::testing::{Due, TestRows};
 pub(crate) use startup::inspect::{Finding, InspectOptions, Inspection, Severity};
 pub use startup::migrate::MigrationError;
 pub(crate) use startup::migrate::migrations;
 pub(crate) use startup::trial::trial_claim;
+#[cfg(feature = "admin")]
 pub use tables::audit::AuditEntry;
+#[cfg(feature = "admin")]
 pub(crate) use tables::audit::AuditRows;
 pub(crate) use tables::claim::{AttemptCounts, ExistingClaim, FoundClaim, StoredAs};
 pub use tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup};
@@ -60,10 +72,12 @@ pub(crate) use tables::dead_letters::DeadLetterRows;
 pub(crate) use tables::erase::Erasable;
 pub use tables::filter::{DeadLetterState, Filter};
 pub(crate) use tables::namespace::{create_namespace, read_namespace};
-pub use tables::outbox::{OutboxEntry, OutboxSize, OutboxState, ResendReport};
+#[cfg(feature = "admin")]
+pub use tables::outbox::OutboxEntry;
 pub(crate) use tables::outbox::{
     OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, ResendPosition, Round,
 };
+pub use tables::outbox::{OutboxSize, OutboxState, ResendReport};
 pub use tables::partitions::Partition;
 pub(crate) use tables::partitions::{Coverage, period_start};
 pub(crate) use tables::position::{FullPolls, Position};
@@ -71,11 +85,15 @@ pub(crate) use tables::relay::{RelayRow, RelayRows};
 pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
 pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
+#[cfg(feature = "admin")]
 pub use tables::stored::{BlockedKey, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
-    FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKey,
-    Scan, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
+    FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
+    StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
+#[cfg(feature = "admin")]
+pub(crate) use tables::stored::{RowKey, Scan};
+#[cfg(feature = "admin")]
 pub use tables::stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
 pub use values::content::Content;
 pub(crate) use values::content::Received;

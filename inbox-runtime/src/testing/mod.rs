@@ -6,6 +6,8 @@
 //! a broker adapter, use the `inbox-conformance` crate.
 
 mod kit;
+#[cfg(not(test))]
+pub(crate) mod precompiled;
 #[doc(hidden)]
 pub mod storage;
 mod time_limit;

@@ -177,9 +177,24 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
 
     /// Returns the text of the cause that a filter selects, or `None` if it selects no known cause.
     ///
-    /// The text can quote a message, so it must stay out of the audit log, which is never erased.
-    #[cfg(feature = "dashboard")]
-    pub(crate) async fn cause_text(&self, filter: &Filter) -> Result<Option<String>, AdminError> {
+    /// The text can quote a message, so escape it for display, and do not keep it where [`Admin::erase`] cannot reach.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>, filter: Filter) -> Result<(), AdminError> {
+    /// if let Some(text) = admin.dead_letters().cause_text(&filter).await? {
+    ///     println!("replaying the dead letters that failed with {text:?}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn cause_text(&self, filter: &Filter) -> Result<Option<String>, AdminError> {
         let Some(id) = &filter.cause else {
             return Ok(None);
         };
@@ -204,8 +219,23 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 
     /// Returns a dead letter without its message, even if it was discarded.
-    #[cfg(feature = "dashboard")]
-    pub(crate) async fn entry(&self, id: i64) -> Result<DeadLetterEntry, AdminError> {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::DeadLetterNotFound`], or an error if the query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let entry = admin.dead_letters().entry(7).await?;
+    /// println!("{:?}: {}", entry.consumer, entry.reason);
+    /// # Ok(()) }
+    /// ```
+    pub async fn entry(&self, id: impl Into<DeadLetterId>) -> Result<DeadLetterEntry, AdminError> {
+        let DeadLetterId(id) = id.into();
         let reading = self.admin.read(|conn, statements| {
             Box::pin(DeadLetterRows::<Db>::new(conn, statements).find(id))
         });
@@ -388,9 +418,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         filter: &Filter,
         by: &str,
-        progress: impl FnMut(Progress) + Send,
+        mut progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
-        self.replay_matching(filter, by, progress, Force::No).await
+        self.replay_matching(filter, by, &mut progress, Force::No)
+            .await
     }
 
     /// Like [`replay_all`](Self::replay_all), but forces the open dead letters that have no consumer or no valid id.
@@ -415,16 +446,17 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         filter: &Filter,
         by: &str,
-        progress: impl FnMut(Progress) + Send,
+        mut progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
-        self.replay_matching(filter, by, progress, Force::Yes).await
+        self.replay_matching(filter, by, &mut progress, Force::Yes)
+            .await
     }
 
     async fn replay_matching(
         &self,
         filter: &Filter,
         by: &str,
-        progress: impl FnMut(Progress) + Send,
+        progress: &mut (dyn FnMut(Progress) + Send),
         force: Force,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
@@ -463,9 +495,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         filter: &Filter,
         by: &str,
-        progress: impl FnMut(Progress) + Send,
+        mut progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
-        self.discard_matching(filter, by, progress, Record::Keep)
+        self.discard_matching(filter, by, &mut progress, Record::Keep)
             .await
     }
 
@@ -489,9 +521,9 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         filter: &Filter,
         by: &str,
-        progress: impl FnMut(Progress) + Send,
+        mut progress: impl FnMut(Progress) + Send,
     ) -> Result<BulkReport, AdminError> {
-        self.discard_matching(filter, by, progress, Record::Forget)
+        self.discard_matching(filter, by, &mut progress, Record::Forget)
             .await
     }
 
@@ -499,7 +531,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         filter: &Filter,
         by: &str,
-        progress: impl FnMut(Progress) + Send,
+        progress: &mut (dyn FnMut(Progress) + Send),
         record: Record,
     ) -> Result<BulkReport, AdminError> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
@@ -530,7 +562,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     async fn for_each<F: Future<Output = Result<bool, AdminError>>>(
         &self,
         filter: &Filter,
-        mut progress: impl FnMut(Progress),
+        progress: &mut (dyn FnMut(Progress) + Send),
         change: impl Fn(DeadLetterEntry) -> F,
     ) -> Result<BulkReport, AdminError> {
         let (mut report, mut done) = (BulkReport::default(), 0);

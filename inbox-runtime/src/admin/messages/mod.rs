@@ -375,7 +375,24 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    pub(crate) async fn blocked_by(&self, head: i64) -> Result<BlockedKey, AdminError> {
+    /// Returns the ordering key that the message `head` blocks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::NotBlocked`] if the message blocks no key, or an error if the query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let key = admin.messages().blocked_by(7).await?;
+    /// println!("a key of {} is blocked", key.consumer);
+    /// # Ok(()) }
+    /// ```
+    pub async fn blocked_by(&self, head: impl Into<WaitingId>) -> Result<BlockedKey, AdminError> {
+        let WaitingId(head) = head.into();
         let filter = Filter::new().after(head.saturating_sub(1)).limit(1);
         let found = self.blocked(&filter).await?.entries.pop();
         found

@@ -1,7 +1,10 @@
 //! Work that spans the tables: the purge, searches, statistics and the test kit's queries.
 
+#[cfg(feature = "admin")]
 pub(super) mod address;
+#[cfg(feature = "admin")]
 pub(super) mod find;
 pub(super) mod retention;
 pub(super) mod statistics;
+#[cfg(feature = "testing")]
 pub(super) mod testing;

@@ -350,6 +350,48 @@ impl Filter {
         self
     }
 
+    /// Returns the [consumer](Self::consumer) that the filter is limited to, if any.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// assert_eq!(Filter::new().consumer("billing").selected_consumer(), Some("billing"));
+    /// ```
+    #[must_use]
+    pub fn selected_consumer(&self) -> Option<&str> {
+        self.consumer.as_deref()
+    }
+
+    /// Returns the [tenant](Self::tenant) that the filter is limited to, if any.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// assert_eq!(Filter::new().tenant("acme").selected_tenant(), Some("acme"));
+    /// ```
+    #[must_use]
+    pub fn selected_tenant(&self) -> Option<&str> {
+        self.tenant.as_deref()
+    }
+
+    /// Returns `true` if the filter says whose entries it selects, as bulk actions require.
+    ///
+    /// That takes [`consumer`](Self::consumer), [`all_consumers`](Self::all_consumers), or a row's [`id`](Self::id).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// assert!(!Filter::new().names_consumers());
+    /// assert!(Filter::new().all_consumers().names_consumers());
+    /// ```
+    #[must_use]
+    pub const fn names_consumers(&self) -> bool {
+        self.all_consumers || self.consumer.is_some() || self.id.is_some()
+    }
+
     /// Returns the message ids that may lack their scope.
     pub(crate) fn unresolved_ids(&self) -> impl Iterator<Item = &str> {
         let ids = self.message_ids.as_ref().filter(|_| !self.is_resolved);
@@ -365,11 +407,6 @@ impl Filter {
             },
             None => self.clone(),
         }
-    }
-
-    /// Returns `true` if the filter says whose entries it selects. A row id implies the row's consumer.
-    pub(crate) const fn names_consumers(&self) -> bool {
-        self.all_consumers || self.consumer.is_some() || self.id.is_some()
     }
 
     pub(crate) fn includes_consumer(&self, name: &str) -> bool {

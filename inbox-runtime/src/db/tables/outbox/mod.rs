@@ -17,6 +17,7 @@
 //!
 //! Rows that an operator sends again follow the rules in `resend.rs` instead.
 
+#[cfg(feature = "admin")]
 mod operator;
 mod record;
 mod resend;
@@ -24,6 +25,7 @@ mod rows;
 mod status;
 mod take;
 
+#[cfg(feature = "admin")]
 pub use operator::OutboxEntry;
 pub(crate) use record::PublishOutcome;
 pub use resend::ResendReport;

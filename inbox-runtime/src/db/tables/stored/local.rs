@@ -8,6 +8,7 @@
 use super::lease::Lease;
 use super::message::StoredKey;
 use super::rows::StoredRows;
+#[cfg(feature = "admin")]
 use super::waiting::StoredMessage;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::has_id;
@@ -113,6 +114,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 }
 
+#[cfg(feature = "admin")]
 impl StoredMessage {
     /// Returns `true` if a relay wrote this row.
     pub(crate) fn is_local(&self) -> bool {

@@ -6,40 +6,55 @@
 //!     └─ no ordering key; park ────┘   └─ release, reap ──┘
 //! ```
 
+#[cfg(feature = "admin")]
 mod cancel;
+#[cfg(feature = "admin")]
 mod dead;
 pub(in crate::db) mod lease;
 mod local;
+#[cfg(feature = "admin")]
 mod lost;
 mod message;
 mod notify;
 pub(in crate::db) mod order;
 mod park;
 mod poll;
+#[cfg(feature = "admin")]
 mod reassign;
 mod receipt;
+#[cfg(feature = "admin")]
 mod replay;
+#[cfg(feature = "admin")]
 mod rerun;
 mod rows;
 pub(in crate::db) mod rowwise;
+#[cfg(feature = "admin")]
 mod scan;
+#[cfg(feature = "admin")]
 mod stalled;
 mod subscriptions;
 mod unidentified;
+#[cfg(feature = "admin")]
 mod waiting;
 
+#[cfg(feature = "admin")]
 pub use dead::BlockedKey;
 pub(crate) use lease::{FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
 pub(crate) use park::WaitingMessage;
 pub(in crate::db) use poll::IS_CLAIMED;
+#[cfg(feature = "admin")]
 pub use reassign::Reassignment;
 pub(crate) use receipt::{StoreOutcome, StoredCopy};
+#[cfg(feature = "admin")]
 pub use replay::{ReplayRecord, ReplayRequest};
 pub(crate) use rows::StoredRows;
+#[cfg(feature = "admin")]
 pub use scan::StoredEntry;
+#[cfg(feature = "admin")]
 pub(crate) use scan::{RowKey, Scan};
 pub(crate) use subscriptions::Subscriptions;
 pub(in crate::db) use unidentified::IS_REPLAY_OF_LETTER;
+#[cfg(feature = "admin")]
 pub use waiting::{StoredMessage, WaitingEntry, WaitingState};

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "admin")]
 use super::waiting::StoredMessage;
 use crate::db::driver::dialect::{Dialect, list};
 use crate::db::values::unidentified::Unidentified;
@@ -40,6 +41,7 @@ impl Subscriptions {
     }
 
     /// Returns `true` if the process may lease this message.
+    #[cfg(feature = "admin")]
     pub(crate) fn matches(&self, message: &StoredMessage) -> bool {
         let (source, unidentified) = (&message.source, message.unidentified.as_ref());
         let takes = |name: &String| self.types.contains(&(source.clone(), name.clone()));

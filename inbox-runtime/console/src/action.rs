@@ -1,0 +1,437 @@
+//! The actions that the CLI and the dashboard offer, with their confirmation prompts and `Admin` calls.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use inbox_runtime::InboxDatabase;
+use inbox_runtime::admin::{
+    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
+    Reassignment, ReplayRequest, ResendReport,
+};
+
+use super::format::{self, plural};
+use super::outcome::{Outcome, total};
+use super::rows::{FORGETTING, RowAction};
+use crate::format::list;
+
+#[derive(Debug)]
+pub(super) enum Action {
+    Rows(RowAction, BTreeSet<i64>),
+    ReplayAll(Filter),
+    ForceReplayAll(Filter),
+    DiscardAll(Filter),
+    ForgetAll(Filter),
+    RetryAllNow(Filter),
+    Reassign {
+        change: Reassignment,
+        changes_consumer: bool,
+    },
+    ReplayProcessed {
+        filter: Filter,
+        id: String,
+        reason: String,
+    },
+    RetryAllOutbox,
+    RedirectOutbox {
+        from: String,
+        to: String,
+    },
+    Resend(Filter),
+    CancelResend(Option<String>),
+    AcceptBroker(String),
+    MoveDestination {
+        destination: String,
+        is_local: bool,
+    },
+    Unsubscribe {
+        destination: String,
+        consumer: String,
+    },
+    PauseConsumer(String),
+    ResumeConsumer(String),
+    CloseBreaker(String),
+    ClearMissed(String),
+    AcceptIds {
+        consumer: String,
+        fingerprint: String,
+    },
+    ResetRetention(String),
+    ResetOutboxRetention,
+    ResetDurability(String),
+    ResetOutboxDurability,
+    StartPartitioning(String),
+    CreatePartitions(Duration),
+    AcceptLostPartitions(String, Option<SystemTime>),
+    Erase(Filter),
+    Purge(Filter),
+}
+
+/// A description of a bulk or irreversible action, for the confirmation prompt.
+pub(super) struct Confirmation {
+    /// For example "replay 12 dead letters".
+    pub(super) text: String,
+    pub(super) count: u64,
+}
+
+impl Action {
+    /// Applies `action` once to each of the rows, even if an id is repeated.
+    pub(super) fn rows(action: RowAction, ids: impl IntoIterator<Item = i64>) -> Self {
+        Self::Rows(action, ids.into_iter().collect())
+    }
+
+    /// Excludes messages that fail or are processed after `time`, for example while the operator reads the prompt.
+    pub(super) fn limit_to(mut self, time: SystemTime) -> Self {
+        if let Self::ReplayAll(filter)
+        | Self::ForceReplayAll(filter)
+        | Self::DiscardAll(filter)
+        | Self::ForgetAll(filter)
+        | Self::ReplayProcessed { filter, .. } = &mut self
+        {
+            *filter = filter.clone().as_of(time);
+        }
+        self
+    }
+
+    /// Returns the confirmation prompt, or `None` if the action does not need one.
+    pub(super) async fn confirmation<Db: InboxDatabase>(
+        &self,
+        admin: &Admin<Db>,
+    ) -> Result<Option<Confirmation>, AdminError> {
+        let Some(mut confirmation) = self.describe(admin).await? else {
+            return Ok(None);
+        };
+        if let Some(consumers) = self.affected_consumers(admin).await? {
+            confirmation.text += &format!(", affecting {consumers}");
+        }
+        Ok(Some(confirmation))
+    }
+
+    async fn describe<Db: InboxDatabase>(
+        &self,
+        admin: &Admin<Db>,
+    ) -> Result<Option<Confirmation>, AdminError> {
+        let count = self.count(admin).await?;
+        let counted = |noun| format!("{count} {noun}{}", plural(count));
+        let letters = |filter| describe_letters(admin, filter, count);
+        let text = match self {
+            Self::Rows(action, ids) => match action.describe(admin, ids).await? {
+                Some(text) => text,
+                None => return Ok(None),
+            },
+            Self::ResumeConsumer(_) | Self::CreatePartitions(_) => return Ok(None),
+            Self::PauseConsumer(name) => match pause_effect(admin, name).await? {
+                Some(effect) => format!("pause consumer `{name}`{effect}"),
+                None => return Ok(None),
+            },
+            Self::ClearMissed(source) => {
+                format!("clear the alert of `{source}`, which does not recover its missed messages")
+            }
+            Self::CloseBreaker(name) => format!(
+                "close the circuit breakers of `{name}`, and dead-letter the messages that still fail, including one \
+                 that holds a source to keep its order"
+            ),
+            Self::ReplayAll(filter) => format!("replay {}", letters(filter).await?),
+            Self::ForceReplayAll(filter) => format!(
+                "replay {} although claims may have expired, which may apply messages twice",
+                letters(filter).await?
+            ),
+            Self::DiscardAll(filter) => format!("permanently delete {}", letters(filter).await?),
+            Self::ForgetAll(filter) => {
+                format!(
+                    "permanently delete {}, {FORGETTING}",
+                    letters(filter).await?
+                )
+            }
+            Self::RetryAllNow(filter) => {
+                format!("retry {} now ({filter})", counted("waiting message"))
+            }
+            Self::Reassign {
+                change,
+                changes_consumer: true,
+            } => format!(
+                "reassign {change}, where they start over without their step results and order"
+            ),
+            Self::Reassign { change, .. } => format!("reassign {change}"),
+            Self::ReplayProcessed { filter, reason, .. } => {
+                let messages = counted("processed message");
+                format!("apply {messages} a second time ({reason}; {filter})")
+            }
+            Self::RetryAllOutbox => {
+                let more = or_more(count == OutboxSize::MAX_COUNT);
+                format!("retry {}{more} in the outbox", counted("dead letter"))
+            }
+            Self::RedirectOutbox { from, to } => {
+                let messages = counted("unsent message");
+                format!("redirect {messages} from `{from}` to `{to}`")
+            }
+            Self::AcceptIds { consumer, .. } => format!(
+                "let consumer `{consumer}` change its id rules, which applies processed messages again if they are \
+                 redelivered"
+            ),
+            Self::AcceptBroker(name) => {
+                format!("let relays send any message in the outbox to `{name}`")
+            }
+            Self::MoveDestination {
+                destination,
+                is_local,
+            } => match is_local {
+                true => format!("deliver `{destination}` only to this service's handlers"),
+                false => format!("send `{destination}` to the broker"),
+            },
+            Self::Unsubscribe {
+                destination,
+                consumer,
+            } => format!("stop delivering `{destination}` to consumer `{consumer}`"),
+            Self::ResetRetention(name) => format!(
+                "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
+            ),
+            Self::ResetOutboxRetention => "reset the retention of sent messages".to_owned(),
+            Self::AcceptLostPartitions(name, before) => format!(
+                "permanently give up the claims in the lost partitions of `{name}`, and dead-letter their messages \
+                 that were created before {}",
+                before.map_or_else(
+                    || "an hour from now (see --created-before)".to_owned(),
+                    format::timestamp
+                )
+            ),
+            Self::ResetDurability(name) => format!(
+                "reset the durability of `{name}`, so that it stops waiting for standbys that no running process requires"
+            ),
+            Self::ResetOutboxDurability => "reset the durability of the outbox".to_owned(),
+            Self::StartPartitioning(name) => format!(
+                "permanently partition the claims of `{name}`, which applies messages twice if an instance without \
+                 `created_at` is still running"
+            ),
+            Self::Erase(filter) => {
+                let spans_tenants = filter.selected_tenant().is_none()
+                    && admin.consumers().await?.iter().any(|it| it.has_tenants);
+                let scope = if spans_tenants { ", in any tenant" } else { "" };
+                format!(
+                    "permanently erase the content of {} ({filter}{scope})",
+                    counted("row")
+                )
+            }
+            Self::CancelResend(destination) => format!(
+                "cancel the resend to {}, so that its remaining messages are not recovered",
+                destination.as_deref().unwrap_or("all destinations")
+            ),
+            Self::Resend(filter) => return resend_confirmation(admin, filter).await.map(Some),
+            Self::Purge(filter) => return purge_confirmation(admin, filter).await.map(Some),
+        };
+        Ok(Some(Confirmation { text, count }))
+    }
+
+    /// Counts the messages that a bulk action selects.
+    async fn count<Db: InboxDatabase>(&self, admin: &Admin<Db>) -> Result<u64, AdminError> {
+        match self {
+            Self::ReplayAll(filter)
+            | Self::ForceReplayAll(filter)
+            | Self::DiscardAll(filter)
+            | Self::ForgetAll(filter) => admin.dead_letters().count(filter).await,
+            Self::RetryAllNow(filter) => admin.messages().count_delayed(filter).await,
+            Self::ReplayProcessed { filter, .. } => admin.messages().count_processed(filter).await,
+            Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
+            Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
+            Self::Erase(filter) => admin.count_erasable(filter).await,
+            Self::Rows(_, ids) => Ok(ids.len() as u64),
+            _ => Ok(1),
+        }
+    }
+
+    pub(super) async fn run<Db: InboxDatabase>(
+        &self,
+        admin: &Admin<Db>,
+        by: &str,
+        progress: impl FnMut(Progress) + Send,
+    ) -> Result<Outcome, AdminError> {
+        let (letters, messages, outbox) = (admin.dead_letters(), admin.messages(), admin.outbox());
+        Ok(match self {
+            Self::Rows(action, ids) => action.run(admin, ids, by).await?,
+            Self::ReplayAll(filter) => letters.replay_all(filter, by, progress).await?.into(),
+            Self::ForceReplayAll(filter) => {
+                letters.force_replay_all(filter, by, progress).await?.into()
+            }
+            Self::DiscardAll(filter) => letters.discard_all(filter, by, progress).await?.into(),
+            Self::ForgetAll(filter) => letters.forget_all(filter, by, progress).await?.into(),
+            Self::RetryAllNow(filter) => {
+                total(messages.retry_now(filter, by, progress).await?, "due now")
+            }
+            Self::Reassign { change, .. } => {
+                total(messages.reassign(change, by).await?, "reassigned")
+            }
+            Self::ReplayProcessed { filter, id, reason } => {
+                let request = ReplayRequest::new(id, by, reason);
+                let report = messages.replay(filter, request, progress).await?;
+                Outcome::new(report.queued, report.to_string())
+            }
+            Self::RetryAllOutbox => total(outbox.retry_all(by).await?, "due now"),
+            Self::RedirectOutbox { from, to } => {
+                total(outbox.redirect(from, to, by).await?, "redirected")
+            }
+            Self::CancelResend(to) => {
+                total(outbox.cancel_resend(to.as_deref(), by).await?, "canceled")
+            }
+            Self::Resend(filter) => {
+                let report = outbox.resend(filter, by, progress).await?;
+                total(report.messages, &format!("queued{}", omissions(&report)))
+            }
+            Self::AcceptBroker(name) => {
+                total(outbox.accept_broker(name, by).await?.into(), "accepted")
+            }
+            Self::MoveDestination {
+                destination,
+                is_local,
+            } => total(
+                outbox.set_local(destination, *is_local, by).await?.into(),
+                "moved",
+            ),
+            Self::Unsubscribe {
+                destination,
+                consumer,
+            } => total(
+                outbox.unsubscribe(destination, consumer, by).await?.into(),
+                "unsubscribed",
+            ),
+            Self::PauseConsumer(name) => {
+                let effect = pause_effect(admin, name).await?.unwrap_or_default();
+                total(
+                    admin.pause(name, by).await?.into(),
+                    &format!("paused{effect}"),
+                )
+            }
+            Self::ClearMissed(source) => {
+                total(admin.clear_missed(source, by).await?.into(), "cleared")
+            }
+            Self::CloseBreaker(name) => {
+                admin.close_breaker(name, by).await?;
+                Outcome::new(
+                    1,
+                    "each process closes the breaker at its next poll".to_owned(),
+                )
+            }
+            Self::ResumeConsumer(name) => total(admin.resume(name, by).await?.into(), "resumed"),
+            Self::AcceptIds {
+                consumer,
+                fingerprint,
+            } => total(
+                admin.accept_ids(consumer, fingerprint, by).await?.into(),
+                "accepted",
+            ),
+            Self::ResetRetention(name) => admin
+                .reset_retention(name, by)
+                .await
+                .map(|()| total(1, "reset"))?,
+            Self::ResetOutboxRetention => outbox
+                .reset_retention(by)
+                .await
+                .map(|()| total(1, "reset"))?,
+            Self::ResetDurability(name) => admin
+                .reset_durability(name, by)
+                .await
+                .map(|()| total(1, "reset"))?,
+            Self::ResetOutboxDurability => outbox
+                .reset_durability(by)
+                .await
+                .map(|()| total(1, "reset"))?,
+            Self::StartPartitioning(name) => {
+                let start = format::timestamp(admin.start_partitioning(name, by).await?);
+                Outcome::new(
+                    1,
+                    format!("messages created at or after {start} are claimed in partitions"),
+                )
+            }
+            Self::AcceptLostPartitions(name, before) => {
+                let was_lost = admin.accept_lost_partitions(name, *before, by).await?;
+                total(was_lost.into(), "accepted")
+            }
+            Self::CreatePartitions(ahead) => {
+                total(admin.create_partitions(*ahead, by).await?, "created")
+            }
+            Self::Erase(filter) => total(admin.erase(filter, by).await?, "erased"),
+            Self::Purge(filter) => total(admin.purge(filter, by, progress).await?, "deleted"),
+        })
+    }
+}
+
+/// Returns `true` if the reason of an open dead letter rules out a normal replay.
+pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
+    entry.reason.keeps_claim() || entry.reason == DeadLetterReason::Late
+}
+
+/// Returns a clause that names the other consumers that a pause stops, if there are any.
+async fn pause_effect<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    consumer: &str,
+) -> Result<Option<String>, AdminError> {
+    let others = admin.stopped_by_pausing(consumer).await?;
+    let names = list(others.iter().map(String::as_str));
+    Ok((!others.is_empty()).then(|| format!(", which also stops {names}")))
+}
+
+async fn resend_confirmation<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+) -> Result<Confirmation, AdminError> {
+    let report = admin.outbox().count_sent(filter).await?;
+    let count = report.messages;
+    let text = format!(
+        "resend {count} message{} ({filter}), which receivers apply again if they have no inbox, no longer have the \
+         claims, or use a broker's id{}",
+        plural(count),
+        omissions(&report),
+    );
+    Ok(Confirmation { text, count })
+}
+
+/// Returns a clause for each reason why a resend leaves out messages, to append to a sentence.
+fn omissions(report: &ResendReport) -> String {
+    let mut text = String::new();
+    if report.erased > 0 {
+        text += &format!("; {} erased cannot be resent", report.erased);
+    }
+    if let Some(Ok(time)) = report.purged_before.map(jiff::Timestamp::try_from) {
+        text += &format!("; messages sent before {time:.0} were already purged");
+    }
+    text
+}
+
+async fn purge_confirmation<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+) -> Result<Confirmation, AdminError> {
+    let (expired, now) = (admin.count_expired(filter).await?, admin.now().await?);
+    let (rows, more) = (expired.rows, or_more(expired.is_capped));
+    let mut partitions = admin.partitions().await?;
+    partitions.retain(|one| {
+        filter
+            .selected_consumer()
+            .is_none_or(|only| only == one.consumer)
+    });
+    let expiries = partitions.iter().filter_map(|one| one.expires_at);
+    let drops = expiries.filter(|time| *time <= now).count() as u64;
+    let mut text = format!("purge {rows}{more} expired row{}", plural(rows));
+    if drops > 0 {
+        text += &format!(" and {drops} expired partition{}", plural(drops));
+    }
+    Ok(Confirmation {
+        text,
+        count: rows + drops,
+    })
+}
+
+const fn or_more(is_capped: bool) -> &'static str {
+    if is_capped { " or more" } else { "" }
+}
+
+/// Describes a selection of dead letters, with the beginning of its cause's text in place of the id.
+async fn describe_letters<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+    count: u64,
+) -> Result<String, AdminError> {
+    let mut shown = filter.clone();
+    if let Some(text) = admin.dead_letters().cause_text(filter).await? {
+        shown = shown.cause(format!("{text:.200}"));
+    }
+    Ok(format!("{count} dead letter{} ({shown})", plural(count)))
+}

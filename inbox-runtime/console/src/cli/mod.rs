@@ -1,0 +1,10 @@
+//! The `inbox` CLI. Semantic versioning covers its arguments, JSON output and exit codes, but not this module.
+
+mod arguments;
+mod output;
+mod run;
+mod start;
+mod status;
+mod watch;
+
+pub use start::start;

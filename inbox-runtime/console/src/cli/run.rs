@@ -1,0 +1,628 @@
+//! Runs each command. `Ok(false)` means that something needs attention, failed or was not confirmed.
+
+use std::any::Any;
+use std::io::IsTerminal as _;
+use std::net::Ipv4Addr;
+use std::process::Command;
+use std::time::Duration;
+
+use inbox_runtime::admin::{Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment};
+use inbox_runtime::schema::{migrate_tables, migration_sql};
+use inbox_runtime::{BoxError, Envelope, InboxDatabase, shutdown_signal};
+use indicatif::{ProgressBar, ProgressStyle};
+use sqlx::pool::PoolOptions;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Connection, Pool};
+use tokio::net::TcpListener;
+
+use super::arguments::{
+    Blocked, CliCommand, Consumers, DeadLetters, Ids, Options, Outbox, Partitions, Stored, Waiting,
+    in_period,
+};
+use super::output::{Output, confirm, print_error, write};
+use super::status::{Overview, show_consumer};
+use super::watch::watch;
+use crate::action::{Action, needs_force};
+use crate::dashboard::Dashboard;
+use crate::outcome::MAX_ERRORS_SHOWN;
+use crate::queries::unsent;
+use crate::rows::RowAction;
+use crate::table::Cell;
+use crate::{format, found, tables};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+type CommandResult = Result<bool, BoxError>;
+
+pub(super) async fn run<Db: InboxDatabase>(
+    command: CliCommand,
+    options: &Options,
+) -> CommandResult {
+    let (mut output, mut tables) = (Output::new(options.json), options.tables());
+    if let CliCommand::Migrate {
+        colocate_with: Some(table),
+        ..
+    } = &command
+    {
+        tables = tables.colocate_with(table);
+    }
+    tables.check()?;
+    let is_ok = match command {
+        CliCommand::Migrate {
+            print: true, after, ..
+        } => {
+            let sql = String::from_iter(migration_sql::<Db>(&tables)?.into_iter().skip(after));
+            output.print(sql.trim_end());
+            output.value("sql", sql);
+            true
+        }
+        CliCommand::Migrate { .. } => {
+            let pool = connect::<Db>(options).await?;
+            migrate_tables(&pool, &tables).await?;
+            // The scripts for Citus are not numbered.
+            let version = migration_sql::<Db>(&options.tables())?.len();
+            output.print(&format!(
+                "The tables are up to date, at migration {version}."
+            ));
+            output.value("migration", version);
+            true
+        }
+        CliCommand::Check => check::<Db>(&mut output, options).await?,
+        command => {
+            let pool = connect::<Db>(options).await?;
+            let admin = Admin::open(pool, &tables).await?;
+            let output = &mut output;
+            Run {
+                admin,
+                options,
+                output,
+            }
+            .command(command)
+            .await?
+        }
+    };
+    output.finish();
+    Ok(is_ok)
+}
+
+async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxError> {
+    let url = options.database_url.as_deref().unwrap_or_default();
+    let cannot_connect = |error: sqlx::Error| format!("cannot connect to the database: {error}");
+    let mut target: <Db::Connection as Connection>::Options =
+        url.parse().map_err(cannot_connect)?;
+    // PgBouncer rejects this startup parameter by default, and the CLI reads no floats.
+    if let Some(postgres) = <dyn Any>::downcast_mut::<PgConnectOptions>(&mut target) {
+        *postgres = postgres.clone().extra_float_digits(None);
+    }
+    // Connect directly first, because a pool would retry and then report only a timeout.
+    let connecting =
+        tokio::time::timeout(CONNECT_TIMEOUT, Db::Connection::connect_with(&target)).await;
+    let connected = connecting
+        .map_err(|_| format!("the database did not respond within {CONNECT_TIMEOUT:?}"))?;
+    connected.map_err(cannot_connect)?.close().await?;
+    Ok(PoolOptions::new()
+        .max_connections(4)
+        .acquire_timeout(CONNECT_TIMEOUT)
+        .connect_lazy_with(target))
+}
+
+async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> CommandResult {
+    let report = Admin::<Db>::check(&connect(options).await?, &options.tables()).await?;
+    output.fields(&report);
+    let can_start = report.problems.is_empty();
+    for (word, texts) in [("problem", report.problems), ("warning", report.warnings)] {
+        for text in &texts {
+            output.print(&format!("{word}: {text}"));
+        }
+    }
+    output.print(match can_start {
+        true => "An inbox can start on this database. Brokers and handlers were not checked.",
+        false => {
+            "An inbox cannot start on this database. If tables are missing, run `inbox migrate`."
+        }
+    });
+    Ok(can_start)
+}
+
+struct Run<'a, Db: InboxDatabase> {
+    admin: Admin<Db>,
+    options: &'a Options,
+    output: &'a mut Output,
+}
+
+impl<Db: InboxDatabase> Run<'_, Db> {
+    async fn command(mut self, command: CliCommand) -> CommandResult {
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let now = admin.now().await?;
+        let action = match command {
+            CliCommand::Status {
+                watch: Some(interval),
+            } => {
+                watch(admin, interval, self.options.json).await?;
+                return Ok(true);
+            }
+            CliCommand::Status { watch: None } => {
+                let overview = Overview::read(admin).await?;
+                output.print(overview.to_text().trim_end());
+                output.fields(&overview);
+                return Ok(overview.status.alerts.is_empty());
+            }
+            CliCommand::Consumers(Consumers::Show { consumer }) => {
+                Box::pin(show_consumer(admin, &consumer, output)).await?;
+                return Ok(true);
+            }
+            CliCommand::Find { selection, limit } => {
+                return self.find(selection.build(), limit.limit).await;
+            }
+            CliCommand::Erase(selection) => return self.erase(selection.build()).await,
+            CliCommand::Dashboard {
+                port,
+                allow_changes,
+            } => return self.dashboard(port, allow_changes).await,
+            CliCommand::DeadLetters(DeadLetters::Show { id, raw }) => {
+                return self.show(id, raw).await;
+            }
+            CliCommand::DeadLetters(DeadLetters::List {
+                filter,
+                replayed,
+                after,
+                limit,
+            }) => {
+                let mut filter = filter.build(now);
+                if let Some(after) = after {
+                    filter = filter.after(after);
+                }
+                if replayed {
+                    filter = filter.state(DeadLetterState::Replayed);
+                }
+                let page = admin
+                    .dead_letters()
+                    .list(&filter.limit(limit.limit))
+                    .await?;
+                output.list(
+                    "dead_letters",
+                    &page.entries,
+                    &tables::dead_letters(&page.entries),
+                );
+                output.value("next", page.next);
+                if let Some(next) = page.next {
+                    output.print(&format!("For the next page, add --after {next}."));
+                }
+                if let Some(first) = page.entries.first() {
+                    output.print(&format!(
+                        "For details, run `inbox dead-letters show {}`.",
+                        first.id
+                    ));
+                }
+                return Ok(true);
+            }
+            CliCommand::DeadLetters(DeadLetters::Causes { filter, limit }) => {
+                let filter = filter.build(now).limit(limit.limit);
+                let causes = admin.dead_letters().causes(&filter).await?;
+                output.list("causes", &causes, &tables::causes(&causes));
+                if !causes.is_empty() {
+                    output.print(
+                        "Pass `--consumer NAME --cause ID` to `list`, `replay --all` or `discard --all`.",
+                    );
+                }
+                return Ok(true);
+            }
+            CliCommand::Waiting(Waiting::Show { id }) => {
+                let message = admin.messages().get(id).await?;
+                output.record("message", &message, &tables::waiting_message(&message));
+                print_content(output, &message.envelope, message.entry.failure.as_deref());
+                output.print(tables::why_waiting(&message.entry));
+                return Ok(true);
+            }
+            CliCommand::Waiting(Waiting::List { filter, limit }) => {
+                let filter = filter.build(now).limit(limit.limit);
+                let waiting = admin.messages().waiting(&filter).await?;
+                output.list("waiting", &waiting, &tables::waiting(&waiting));
+                if !waiting.is_empty() {
+                    output.print("Pass an ID to `inbox waiting show`, `retry` or `dead-letter`.");
+                }
+                return Ok(true);
+            }
+            CliCommand::Blocked(Blocked::List { filter, limit }) => {
+                let filter = filter.build(now).limit(limit.limit);
+                let blocked = admin.messages().blocked(&filter).await?.entries;
+                output.list("blocked", &blocked, &tables::blocked(&blocked));
+                if !blocked.is_empty() {
+                    output.print("To unblock a key, run `inbox blocked resume HEAD` or `inbox blocked skip HEAD`.");
+                }
+                return Ok(true);
+            }
+            CliCommand::Stored(Stored::List { filter, limit }) => {
+                let filter = filter.build(now).limit(limit.limit);
+                let processed = admin.messages().processed(&filter).await?;
+                output.list("stored", &processed, &tables::stored(&processed));
+                return Ok(true);
+            }
+            CliCommand::Outbox(Outbox::List {
+                state: only,
+                since,
+                until,
+                limit,
+            }) => {
+                let filter = in_period(Filter::new(), since, until, now).limit(limit.limit);
+                let unsent = unsent(admin, only.as_deref(), &filter).await?;
+                output.list("outbox", &unsent, &tables::outbox(&unsent));
+                return Ok(true);
+            }
+            CliCommand::Consumers(Consumers::List) => {
+                let consumers = admin.consumers().await?;
+                output.list(
+                    "consumers",
+                    &consumers,
+                    &tables::consumer_records(&consumers),
+                );
+                let rules = Vec::from_iter(consumers.into_iter().flat_map(|one| one.id_rules));
+                output.print("Id rules");
+                for rule in &rules {
+                    output.print(&format!(" {}", format::line(rule)));
+                }
+
+                return Ok(true);
+            }
+            CliCommand::Size => return self.size().await,
+            CliCommand::DeadLetters(DeadLetters::Replay { target, force }) => match target.all {
+                false if force => {
+                    let known_until = Some(now);
+                    Action::rows(RowAction::ForceReplay { known_until }, target.ids)
+                }
+                false => Action::rows(RowAction::Replay, target.ids),
+                true if force => Action::ForceReplayAll(target.filter.build(now)),
+                true => Action::ReplayAll(target.filter.build(now)),
+            },
+            CliCommand::DeadLetters(DeadLetters::Discard {
+                target,
+                forget,
+                discarded,
+            }) => match target.all {
+                false if forget => Action::rows(RowAction::Forget, target.ids),
+                false => Action::rows(RowAction::Discard, target.ids),
+                true if discarded => {
+                    Action::ForgetAll(target.filter.build(now).state(DeadLetterState::Discarded))
+                }
+                true if forget => Action::ForgetAll(target.filter.build(now)),
+                true => Action::DiscardAll(target.filter.build(now)),
+            },
+            CliCommand::Waiting(Waiting::Retry { target, filter }) => match target.all {
+                true => Action::RetryAllNow(filter.build(now)),
+                false => Action::rows(RowAction::RetryNow(filter.build(now).into()), target.ids),
+            },
+            CliCommand::Waiting(Waiting::DeadLetter(Ids { ids })) => {
+                Action::rows(RowAction::DeadLetter, ids)
+            }
+            CliCommand::Waiting(Waiting::Reassign {
+                consumer,
+                source,
+                message_type,
+                to_source,
+                to_type,
+                to_consumer,
+            }) => {
+                let changes_consumer = to_consumer.is_some();
+                let mut change = Reassignment::new(consumer, source);
+                change = message_type
+                    .into_iter()
+                    .fold(change, Reassignment::message_type);
+                change = to_source.into_iter().fold(change, Reassignment::to_source);
+                change = to_type.into_iter().fold(change, Reassignment::to_type);
+                change = to_consumer
+                    .into_iter()
+                    .fold(change, Reassignment::to_consumer);
+                Action::Reassign {
+                    change,
+                    changes_consumer,
+                }
+            }
+            CliCommand::Blocked(Blocked::Resume(Ids { ids })) => {
+                Action::rows(RowAction::Resume, ids)
+            }
+            CliCommand::Blocked(Blocked::Skip(Ids { ids })) => Action::rows(RowAction::Skip, ids),
+            CliCommand::Stored(Stored::Replay {
+                filter,
+                replay_id,
+                reason,
+            }) => Action::ReplayProcessed {
+                filter: filter.build(now),
+                id: replay_id,
+                reason,
+            },
+            CliCommand::Outbox(Outbox::Retry(target)) => match target.all {
+                true => Action::RetryAllOutbox,
+                false => Action::rows(RowAction::RetryOutbox, target.ids),
+            },
+            CliCommand::Outbox(Outbox::Redirect { from, to }) => {
+                Action::RedirectOutbox { from, to }
+            }
+            CliCommand::Outbox(Outbox::Resend(filter)) => Action::Resend(filter.build(now)),
+            CliCommand::Outbox(Outbox::CancelResend { destination }) => {
+                Action::CancelResend(destination)
+            }
+            CliCommand::Outbox(Outbox::Discard(Ids { ids })) => {
+                Action::rows(RowAction::DiscardOutbox, ids)
+            }
+            CliCommand::ClearMissed { source } => Action::ClearMissed(source),
+            CliCommand::Consumers(Consumers::Pause { consumer }) => Action::PauseConsumer(consumer),
+            CliCommand::Consumers(Consumers::CloseBreaker { consumer }) => {
+                Action::CloseBreaker(consumer)
+            }
+            CliCommand::Consumers(Consumers::Resume { consumer }) => {
+                Action::ResumeConsumer(consumer)
+            }
+            CliCommand::Consumers(Consumers::AcceptIds {
+                consumer,
+                fingerprint,
+            }) => Action::AcceptIds {
+                consumer,
+                fingerprint,
+            },
+            CliCommand::Consumers(Consumers::ResetRetention { consumer }) => {
+                Action::ResetRetention(consumer)
+            }
+            CliCommand::Consumers(Consumers::ResetDurability { consumer }) => {
+                Action::ResetDurability(consumer)
+            }
+            CliCommand::Outbox(Outbox::ResetDurability) => Action::ResetOutboxDurability,
+            CliCommand::Outbox(Outbox::AcceptBroker { name }) => Action::AcceptBroker(name),
+            CliCommand::Outbox(Outbox::Move { destination, to }) => Action::MoveDestination {
+                destination,
+                is_local: to == "local",
+            },
+            CliCommand::Outbox(Outbox::Unsubscribe {
+                destination,
+                consumer,
+            }) => Action::Unsubscribe {
+                destination,
+                consumer,
+            },
+            CliCommand::Outbox(Outbox::ResetRetention) => Action::ResetOutboxRetention,
+            CliCommand::Partitions(Partitions::Start { consumer }) => {
+                Action::StartPartitioning(consumer)
+            }
+            CliCommand::Partitions(Partitions::Create { ahead }) => Action::CreatePartitions(ahead),
+            CliCommand::Partitions(Partitions::AcceptLoss {
+                consumer,
+                created_before,
+            }) => Action::AcceptLostPartitions(consumer, created_before),
+            CliCommand::Purge { consumer } => {
+                let mut filter = Filter::new();
+                if let Some(consumer) = consumer {
+                    filter = filter.consumer(consumer);
+                }
+                Action::Purge(filter)
+            }
+            // These need no tables, and were handled earlier.
+            CliCommand::Check | CliCommand::Migrate { .. } | CliCommand::Completions { .. } => {
+                return Ok(true);
+            }
+        };
+        self.perform(action).await
+    }
+
+    async fn find(&mut self, filter: Filter, limit: u32) -> CommandResult {
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let records = admin.find(&filter.limit(limit)).await?;
+        output.list("records", &records, &found::records("Records", &records));
+        if let Some(warning) = found::truncation(&records, limit) {
+            output.print(&warning);
+        }
+        if records.is_empty() {
+            let consumers = admin.consumers().await?;
+            output.list("consumers", &consumers, &found::retention(&consumers));
+        }
+        Ok(!records.is_empty())
+    }
+
+    async fn erase(&mut self, filter: Filter) -> CommandResult {
+        // Success would suggest that the data is gone, although the id may only be misspelled.
+        if self.admin.find(&filter.clone().limit(1)).await?.is_empty() {
+            return self.find(filter, 1).await;
+        }
+        let result = self.perform(Action::Erase(filter)).await;
+        if let Err(error) = &result
+            && let Some(AdminError::Unfinished { records }) = error.downcast_ref()
+        {
+            let table = found::records("Unfinished", records);
+            self.output.list("unfinished", records, &table);
+            self.output.print(&format!("Stopped: {error}."));
+            return Ok(false);
+        }
+        result
+    }
+
+    async fn size(&mut self) -> CommandResult {
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let stats = admin.table_stats().await?;
+        output.list(
+            "tables",
+            Vec::from_iter(stats.iter().map(tables::growth)),
+            &tables::table_stats(&stats),
+        );
+        output.print(
+                    "Growth is averaged over the age of the oldest row, which must be at least ten minutes old.",
+                );
+        if stats.iter().all(|table| table.retention.is_none()) {
+            output
+                .print("No inbox has recorded its retention, so the steady-state size is unknown.");
+        }
+        let partitions = admin.partitions().await?;
+        if self.options.json || !partitions.is_empty() {
+            output.print("");
+            output.list("partitions", &partitions, &tables::partitions(&partitions));
+        }
+        let next_drop = partitions.iter().filter_map(|one| one.expires_at).min();
+        output.value("next_drop", next_drop.map(format::timestamp));
+        if let Some(time) = next_drop {
+            output.print(&format!(
+                "Next drop: due {} ({}).",
+                Cell::Time(time).to_text(),
+                format::timestamp(time)
+            ));
+        }
+        Ok(true)
+    }
+
+    async fn show(&mut self, id: i64, is_raw: bool) -> CommandResult {
+        let (letter, output) = (self.admin.dead_letters().get(id).await?, &mut *self.output);
+        if is_raw {
+            if std::io::stdout().is_terminal() {
+                return Err(
+                    "--raw could send control codes to the terminal; redirect the output to a file or a pipe"
+                        .into(),
+                );
+            }
+            write(&letter.payload);
+            return Ok(true);
+        }
+        let envelope = letter
+            .envelope()
+            .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
+        let entry = &letter.entry;
+        let is_processed = self.admin.dead_letters().is_processed(entry).await?;
+        output.record(
+            "dead_letter",
+            entry,
+            &tables::dead_letter(entry, is_processed),
+        );
+        output.value("is_processed", is_processed);
+        print_content(output, &envelope, Some(&entry.failure));
+        if entry.is_open() {
+            output.print(tables::remedy(entry));
+            let force = if needs_force(entry) { " --force" } else { "" };
+            output.print(&format!("  inbox dead-letters replay {id}{force}"));
+            output.print(&format!("  inbox dead-letters discard {id}"));
+        }
+        Ok(true)
+    }
+
+    async fn perform(&mut self, mut action: Action) -> CommandResult {
+        if self.options.all_consumers {
+            action.allow_all_consumers();
+        } else if action.lacks_consumer() {
+            // Do not ask for the confirmation of an action that cannot run.
+            return Err(AdminError::NoConsumer.into());
+        }
+        let (admin, output) = (&self.admin, &mut *self.output);
+        let (by, action) = (
+            operator_name(self.options)?,
+            action.limit_to(admin.now().await?),
+        );
+        let installation = format::line(&admin.installation().await?);
+        if let Some(confirmation) = action.confirmation(admin).await? {
+            if confirmation.count > 0
+                && !self.options.yes
+                && !confirm(&installation, &confirmation.text)
+            {
+                return Ok(false);
+            }
+            output.print(&format!(
+                "Running as {by}: {}.",
+                format::line(&confirmation.text)
+            ));
+            if confirmation.count == 0
+                && matches!(action, Action::ReplayAll(_) | Action::DiscardAll(_))
+            {
+                output.print(
+                    "No open dead letters match. Note that `--consumer` excludes those whose type is unknown or \
+                     unreadable. Run `inbox dead-letters list` to see all of them.",
+                );
+            }
+        }
+        let style =
+            ProgressStyle::with_template("{wide_bar} {human_pos} of {human_len}, {eta} left")?;
+        let bar = ProgressBar::new(0).with_style(style);
+        let show_progress = |progress: Progress| {
+            bar.set_length(progress.total);
+            bar.set_position(progress.done);
+        };
+        let outcome = action.run(admin, &by, show_progress).await;
+        bar.finish_and_clear();
+        let outcome = outcome?;
+        output.print(&format!("Done: {}.", format::line(&outcome.text)));
+        output.print(&format!("Installation: {installation}"));
+        if let Action::Rows(RowAction::Replay | RowAction::ForceReplay { .. }, ids) = &action
+            && let Some(id) = ids.first()
+        {
+            output.print(&format!(
+                "Check the result with `inbox dead-letters show {id}`."
+            ));
+        }
+        if matches!(action, Action::Resend(_)) {
+            output.print("Running relays send them now. `inbox status` shows how many are unsent.");
+        }
+        let shown = match &action {
+            Action::Rows(_, ids) => ids.len(),
+            _ => MAX_ERRORS_SHOWN,
+        };
+        for error in outcome.errors.iter().take(shown) {
+            print_error(error);
+        }
+        output.value("by", by);
+        output.value("installation", installation);
+        output.fields(&outcome);
+        Ok(outcome.errors.is_empty())
+    }
+
+    async fn dashboard(self, port: u16, allow_changes: bool) -> CommandResult {
+        let by = allow_changes
+            .then(|| operator_name(self.options))
+            .transpose()?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
+        let listener = listener.map_err(|error| {
+            format!("cannot listen on port {port} ({error}); choose another with --port")
+        })?;
+        let rights = if allow_changes {
+            ""
+        } else {
+            " It is read-only. Pass --allow-changes to enable replay and discard."
+        };
+        print_error(&format!(
+            "The dashboard is running at http://{}/ (press Ctrl-C to stop).{rights}",
+            listener.local_addr()?
+        ));
+        let dashboard = Dashboard::new(self.admin).allow_changes(move |_| by.clone());
+        dashboard.serve(listener, shutdown_signal()).await?;
+        Ok(true)
+    }
+}
+
+fn print_content(output: &mut Output, envelope: &Envelope, failure: Option<&str>) {
+    output.list(
+        "headers",
+        tables::header_list(envelope),
+        &tables::headers(envelope),
+    );
+    let payload = format::payload(envelope);
+    for (title, text) in [("Payload", Some(&*payload)), ("Failure", failure)] {
+        if let Some(text) = text {
+            // Indent untrusted text, so that it cannot be mistaken for the CLI's own output.
+            output.print(&format!("{title}\n {}\n", text.replace('\n', "\n ")));
+        }
+    }
+    output.value("payload", str::from_utf8(&envelope.payload).ok());
+}
+
+fn operator_name(options: &Options) -> Result<String, BoxError> {
+    // Containers often set none of the variables below.
+    let whoami = || {
+        let reply = Command::new("whoami")
+            .output()
+            .ok()
+            .filter(|reply| reply.status.success())?;
+        Some(String::from_utf8(reply.stdout).ok()?.trim().to_owned())
+    };
+    let login = || {
+        let mut named = ["SUDO_USER", "USER", "USERNAME"]
+            .iter()
+            .filter_map(|name| std::env::var(name).ok());
+        named.find(|name| !name.is_empty()).or_else(whoami)
+    };
+    Ok(options
+        .by
+        .clone()
+        .or_else(login)
+        .ok_or("cannot determine your login for the audit log; pass --by NAME")?)
+}

@@ -1,0 +1,200 @@
+//! `inbox status` and `inbox consumers show`. The text leaves out empty tables and columns, but the JSON does not.
+
+use std::collections::BTreeSet;
+
+use inbox_runtime::InboxDatabase;
+use inbox_runtime::admin::{
+    Admin, AdminError, AuditEntry, Filter, History, Period, ProcessState, Status,
+};
+use inbox_runtime::monitor::{Alert, AlertKind};
+use serde::Serialize;
+
+use super::output::{Output, grid, list, record, terminal_width};
+use crate::format::{self, line};
+use crate::queries::{has_open_breaker, narrowed, record_of, status_of};
+use crate::table::Cell::{self, Number, Rate, Time};
+use crate::table::Table;
+use crate::tables;
+
+/// The width of output that does not go to a terminal.
+const DEFAULT_WIDTH: u16 = 100;
+
+/// The length of each list that is shown only in part.
+const ROWS: u16 = 5;
+
+#[derive(Serialize)]
+pub(super) struct Overview {
+    #[serde(flatten)]
+    pub(super) status: Status,
+    audit_log: Vec<AuditEntry>,
+}
+
+impl Overview {
+    pub(super) async fn read<Db: InboxDatabase>(admin: &Admin<Db>) -> Result<Self, AdminError> {
+        Ok(Self {
+            status: Box::pin(admin.status()).await?,
+            audit_log: admin.audit_log(10).await?,
+        })
+    }
+
+    pub(super) fn to_text(&self) -> String {
+        let mut status = self.status.clone();
+        // Every deploy leaves stopped processes behind.
+        status
+            .processes
+            .retain(|it| it.state != ProcessState::Stopped);
+        heading(&status, "Nothing needs attention.", |alert| {
+            command_for(alert, &status)
+        }) + &sections([
+            tables::consumers(&status),
+            tables::sources(&status),
+            tables::unfinished(&status.unfinished),
+            tables::unused_subscriptions(&status),
+            tables::processes(&status),
+            tables::audit_log(&self.audit_log),
+        ])
+    }
+}
+
+/// Returns the command that shows more about an alert.
+fn command_for(alert: &Alert, status: &Status) -> Option<String> {
+    use AlertKind as K;
+    let command = match (alert.kind, &alert.subject.consumer) {
+        (K::OutboxDeadLetters | K::OutboxBehind | K::RelayFailed, _) => "outbox list",
+        (K::MessageUnmatched | K::MessageOverdue | K::MessageDelayed | K::MessageBlocking, _) => {
+            "waiting list"
+        }
+        (_, Some(name)) if !name.is_empty() && status.consumers.contains_key(name) => {
+            return Some(format!("consumers show {}", line(name)));
+        }
+        (K::DeadLetters, _) => "dead-letters causes",
+        (K::BlockedKeys, _) => "blocked list",
+        _ => return None,
+    };
+    Some(command.to_owned())
+}
+
+pub(super) async fn show_consumer<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    name: &str,
+    output: &mut Output,
+) -> Result<(), AdminError> {
+    let status = Box::pin(admin.status()).await?;
+    let settings = record_of(admin, name).await?;
+    let consumer = status_of(&settings, &status);
+    let status = narrowed(status, name, &consumer);
+    let filter = Filter::new().consumer(name).limit(ROWS.into());
+    let history = admin.history(name, Period::Hour).await?;
+    let causes = admin.dead_letters().causes(&filter).await?;
+    let blocked = admin.messages().blocked(&filter).await?.entries;
+
+    output.print(
+        &(heading(
+            &status,
+            "No alert names this consumer or its sources.",
+            |_| None,
+        ) + &sections([tables::consumers(&status)])),
+    );
+    if let Some(error) = &consumer.last_error {
+        let row = [("when", Time(error.at)), ("error", Cell::text(&error.text))];
+        output.print(&record(&Table::new("Last error", "", [row]), Some(width())));
+    }
+    let details = sections([
+        tables::sources(&status),
+        timeline(&history),
+        tables::causes(&causes),
+        tables::blocked(&blocked),
+        tables::subscriptions(&status, &consumer),
+        tables::processes(&status),
+    ]);
+    output.print(details.trim_start());
+    let actions = [
+        settings.paused_at.map(|_| "resume"),
+        has_open_breaker(&status).then_some("close-breaker"),
+    ];
+    for action in actions.into_iter().flatten() {
+        output.print(&format!(
+            "To continue, run `inbox consumers {action} {name}`."
+        ));
+    }
+
+    output.value("installation", status.installation);
+    output.value("alerts", status.alerts);
+    output.value("last_hour", consumer.last_hour());
+    output.value("consumer", consumer);
+    output.value("record", settings);
+    output.value("sources", status.sources);
+    output.value("history", history);
+    output.value("causes", causes);
+    output.value("blocked", blocked);
+    output.value("processes", status.processes);
+    Ok(())
+}
+
+/// Lists the latest points, and those before and at the latest starts, which show the effect of a deploy.
+fn timeline(history: &History) -> Table {
+    let (points, limit) = (&history.points, usize::from(ROWS));
+    let starts = (0..points.len())
+        .rev()
+        .filter(|index| points[*index].starts > 0)
+        .take(limit);
+    let mut shown = BTreeSet::from_iter(starts.flat_map(|index| [index.saturating_sub(1), index]));
+    shown.extend((0..points.len()).rev().take(limit));
+    let rows = shown.into_iter().map(|index| {
+        let point = &points[index];
+        [
+            ("when", Time(point.time)),
+            ("backlog", tables::backlog(point.backlog, false)),
+            (
+                "msg/s",
+                Rate(point.counts.processed as f64 / point.duration.as_secs_f64()),
+            ),
+            ("median", tables::handler_time(point.median)),
+            ("p99", tables::handler_time(point.p99)),
+            ("failed attempts", Number(point.counts.failures)),
+            ("dead letters", Number(point.counts.dead_letters)),
+            ("process starts", tables::if_any(point.starts, Number)),
+        ]
+    });
+    Table::new("History (recent, and around process starts)", "", rows)
+}
+
+/// Names the installation, and lists the alerts.
+fn heading(status: &Status, when_none: &str, command: impl Fn(&Alert) -> Option<String>) -> String {
+    let mut alerts = grid(Some(width()));
+    for alert in &status.alerts {
+        let age = format::alert_age(alert)
+            .map(|age| format!(" ({age})"))
+            .unwrap_or_default();
+        let hint = command(alert)
+            .map(|it| format!(", see `inbox {it}`"))
+            .unwrap_or_default();
+        alerts.add_row([
+            "-".to_owned(),
+            format!(
+                "{}{age}{hint}\n{}",
+                format::alert_title(alert),
+                line(&alert.to_string())
+            ),
+        ]);
+    }
+    let summary = match status.alerts.is_empty() {
+        true => when_none.to_owned(),
+        false => format!("Needs attention\n{}", alerts.trim_fmt()),
+    };
+    format!(
+        "Installation: {}\n\n{summary}\n",
+        line(&status.installation)
+    )
+}
+
+fn sections(tables: impl IntoIterator<Item = Table>) -> String {
+    let tables = tables.into_iter().map(Table::without_empty_columns);
+    let used = tables.filter(|table| !table.columns.is_empty());
+    used.map(|table| "\n".to_owned() + &list(&table, Some(width())))
+        .collect()
+}
+
+fn width() -> u16 {
+    terminal_width().unwrap_or(DEFAULT_WIDTH)
+}

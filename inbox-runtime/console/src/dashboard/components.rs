@@ -1,0 +1,179 @@
+//! The HTML components of the views. maud escapes every value.
+
+use maud::{Markup, html};
+
+use super::request::{PageRequest, Params};
+use crate::format::timestamp;
+use crate::table::{Cell, Table};
+use crate::tables::consumer_name;
+
+pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
+    html! {
+        @match cell {
+            Cell::Empty => span.note { (text) },
+            Cell::State(_, is_good) => span.state.good[*is_good].bad[!is_good] { (text) },
+            Cell::Time(at) => time title=(timestamp(*at)) { (text) },
+            _ => (text),
+        }
+    }
+}
+
+/// Renders the parts of a text that are in backticks as code.
+pub(super) fn with_code(text: &str) -> Markup {
+    html! {
+        @for (position, part) in text.split('`').enumerate() {
+            @if position % 2 == 1 { code { (part) } } @else { (part) }
+        }
+    }
+}
+
+/// Renders a table. `link` names a column of ids and the view that shows one. `last` renders each row's final cell.
+pub(super) fn table(
+    table: &Table,
+    link: Option<(&str, &str)>,
+    last: impl Fn(usize) -> Markup,
+) -> Markup {
+    table_in_form(table, None, link, last)
+}
+
+/// Renders a table whose rows an operator can select. Its first column must have their ids.
+///
+/// `form` is unique on the page, and `actions` has the label and the action of each button.
+pub(super) fn selectable(
+    request: &PageRequest<'_>,
+    form: &str,
+    actions: &[(&str, &str)],
+    table: &Table,
+    link: Option<(&str, &str)>,
+    last: impl Fn(usize) -> Markup,
+) -> Markup {
+    let Some(token) = request.token else {
+        return self::table(table, link, last);
+    };
+    html! {
+        div.selectable {
+            (table_in_form(table, Some(form), link, last))
+            form.selection.heading id=(form) method="post" autocomplete="off" {
+                input type="hidden" name="token" value=(token);
+                // Enter in a checkbox would otherwise run the first action.
+                button disabled hidden {}
+                strong { "selected" }
+                @for (label, action) in actions { button name="action" value=(action) { (label) } }
+                span.note { "Updates are paused." }
+            }
+        }
+    }
+}
+
+/// The checkboxes refer to `form` by its id, because the rows have forms of their own, and forms cannot be nested.
+fn table_in_form(
+    table: &Table,
+    form: Option<&str>,
+    link: Option<(&str, &str)>,
+    last: impl Fn(usize) -> Markup,
+) -> Markup {
+    let mut columns = Vec::from_iter(table.columns.iter().enumerate());
+    columns.retain(|(number, _)| table.is_used(*number));
+    let is_long =
+        |column: &str| matches!(column, "failure" | "queue" | "value" | "action" | "result");
+    let lasts = Vec::from_iter((0..table.rows.len()).map(last));
+    let has_last = lasts.iter().any(|last| !last.0.is_empty());
+    html! {
+        @if table.rows.is_empty() {
+            p.empty { (table.when_empty) }
+        } @else {
+            div.scroll { table {
+                thead { tr {
+                    @if form.is_some() { th.select { input type="checkbox" form=[form] aria-label="Select all on this page"; } }
+                    @for &(number, column) in &columns {
+                        th.number[table.is_numeric(number)] scope="col" { (column) }
+                    }
+                    @if has_last { td {} }
+                } }
+                tbody {
+                    @for (row, last) in table.rows.iter().zip(lasts) {
+                        tr {
+                            @if let (Some(form), Some(Cell::Id(id))) = (form, row.first()) {
+                                td.select { input type="checkbox" form=(form) name="target" value=(id) aria-label={ "Select #" (id) }; }
+                            }
+                            @for &(number, column) in &columns {
+                                @let value = &row[number];
+                                td.number[table.is_numeric(number)].long[is_long(column)] data-label=(column) {
+                                    @match (value, link) {
+                                        (Cell::Id(id), Some((linked, view))) if linked == *column => {
+                                            a href={ "?view=" (view) "&id=" (id) } { "#" (id) }
+                                        }
+                                        (Cell::Text(name), _) if *column == "consumer" && name != consumer_name("") => {
+                                            a href=(Params::view("consumer").with("name", name).link()) { (value.truncated()) }
+                                        }
+                                        (Cell::Text(_), _) if *column == "queue" => (with_code(&value.truncated())),
+                                        _ => (cell(value, &value.truncated())),
+                                    }
+                                }
+                            }
+                            @if has_last { td.last { (last) } }
+                        }
+                    }
+                }
+            } }
+        }
+    }
+}
+
+/// Renders a table of one row as a list, without its id and its empty cells.
+pub(super) fn record(table: &Table) -> Markup {
+    let cells = table.columns.iter().zip(table.rows.iter().flatten());
+    html! {
+        dl {
+            @for (name, value) in cells.filter(|(_, value)| !matches!(value, Cell::Id(_) | Cell::Empty)) {
+                div { dt { (name) } dd { (cell(value, &value.to_text())) } }
+            }
+        }
+    }
+}
+
+/// Renders a table with its title, and without links or buttons.
+pub(super) fn section(table: &Table) -> Markup {
+    html! {
+        h2 { (table.title) }
+        (self::table(table, None, |_| html! {}))
+    }
+}
+
+/// Like [`section`], but a table without rows takes no space.
+pub(super) fn section_if_any(table: &Table) -> Markup {
+    html! { @if !table.rows.is_empty() { (section(table)) } }
+}
+
+/// Renders a one-button form that posts to the current URL. Read-only visitors do not see it.
+pub(super) fn button(
+    request: &PageRequest<'_>,
+    label: &str,
+    action: &str,
+    id: Option<i64>,
+) -> Markup {
+    button_for(
+        request,
+        label,
+        action,
+        id.map(|id| id.to_string()).as_deref(),
+    )
+}
+
+/// Like [`button`], for a target that has a name.
+pub(super) fn button_for(
+    request: &PageRequest<'_>,
+    label: &str,
+    action: &str,
+    target: Option<&str>,
+) -> Markup {
+    html! {
+        @if let Some(token) = request.token {
+            form method="post" {
+                input type="hidden" name="token" value=(token);
+                @if let Some(target) = target { input type="hidden" name="target" value=(target); }
+                button name="action" value=(action) { (label) }
+            }
+        }
+    }
+}

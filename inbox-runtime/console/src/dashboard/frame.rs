@@ -1,0 +1,81 @@
+//! The parts that every page has: its title, the name of the installation and the navigation.
+
+use inbox_runtime::admin::{OutboxSize, Status};
+use maud::{DOCTYPE, Markup, html};
+
+use super::request::PageRequest;
+use crate::format::line;
+
+const VIEWS: [(&str, &str); 8] = [
+    ("overview", "Overview"),
+    ("consumers", "Consumers"),
+    ("dead-letters", "Dead letters"),
+    ("causes", "Causes"),
+    ("waiting", "Waiting"),
+    ("outbox", "Outbox"),
+    ("system", "System"),
+    ("find", "Find"),
+];
+
+/// Returns `false` for the view of a feature that no process has and no row needs.
+pub(super) fn is_in_use(view: &str, status: &Status) -> bool {
+    let (rows, mut processes) = (&status.unfinished, status.processes.iter());
+    match view {
+        "causes" => rows.dead_letters > 0,
+        "waiting" => {
+            rows.waiting + rows.blocked_keys > 0 || processes.any(|it| it.has_stored_handlers)
+        }
+        "outbox" => rows.outbox != OutboxSize::default() || processes.any(|it| it.has_relay),
+        _ => true,
+    }
+}
+
+/// Renders a whole page. If `is_live` is set, a script refreshes its content.
+pub(super) fn frame(
+    request: &PageRequest<'_>,
+    title: &str,
+    is_live: bool,
+    content: &Markup,
+) -> Markup {
+    let current = match request.params.get("view") {
+        Some("consumer") => "consumers",
+        view => view.unwrap_or("overview"),
+    };
+    let (installation, status) = (line(&request.installation), request.status);
+    let alerts = status.map_or(0, |status| status.alerts.len());
+    html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                // A narrow tab shows only the start.
+                title { (installation) " · " (title) " · inbox" }
+                link rel="stylesheet" href="?view=style";
+                script src="?view=script" defer {}
+            }
+            body {
+                a.skip href="#content" { "Skip to content" }
+                header {
+                    strong { "inbox" }
+                    span.installation { (installation) }
+                    @if request.token.is_none() { span.note { "read only" } }
+                    nav {
+                        @for (view, name) in VIEWS {
+                            @if view == current || status.is_none_or(|status| is_in_use(view, status)) {
+                                a href={ "?view=" (view) } aria-current=[(view == current).then_some("page")] {
+                                    (name)
+                                    @if view == "overview" && alerts > 0 { " " span.count title="alerts" { (alerts) } }
+                                }
+                            }
+                        }
+                    }
+                }
+                p #stale .banner .bad role="alert" hidden {
+                    "This page is out of date, because the server or its database is not responding."
+                }
+                main #content data-live[is_live] { (content) }
+            }
+        }
+    }
+}

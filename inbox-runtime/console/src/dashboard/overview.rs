@@ -1,0 +1,139 @@
+//! The overview, which says whether anything is wrong, and the system page, which has the details that it leaves out.
+
+use std::time::Duration;
+
+use inbox_runtime::InboxDatabase;
+use inbox_runtime::admin::{Admin, ProcessState, Status};
+use maud::{Markup, html};
+
+use super::alerts::alerts;
+use super::components::{section, section_if_any, table};
+use super::frame::is_in_use;
+use super::request::{PageError, PageRequest, Params};
+use super::sparkline::{legend, sparkline};
+use crate::format::line;
+use crate::table::Cell;
+use crate::tables;
+
+/// How long the overview lists a change by an operator, as a possible cause of what it shows.
+const RECENT: Duration = Duration::from_hours(1);
+
+pub(super) async fn overview<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+    status: &Status,
+) -> Result<(String, Markup), PageError> {
+    let mut changes = admin.audit_log(5).await?;
+    changes.retain(|entry| entry.started_at.elapsed().unwrap_or_default() < RECENT);
+    let (consumers, charts) = (
+        tables::consumers(status),
+        Vec::from_iter(status.consumers.values()),
+    );
+    let content = html! {
+        @if status.alerts.is_empty() {
+            h1.banner.good { "Nothing needs attention" }
+        } @else {
+            div.heading { h1 { "Needs attention" } }
+            (alerts(request, status, |_| true))
+        }
+        (tiles(status))
+        h2 { (consumers.title) }
+        (table(&consumers, None, |row| sparkline(&charts[row].minutes)))
+        @if !charts.is_empty() { (legend()) }
+        (section_if_any(&tables::sources(status)))
+        (section_if_any(&tables::audit_log(&changes)))
+    };
+    Ok(("Overview".to_owned(), content))
+}
+
+fn tiles(status: &Status) -> Markup {
+    let (rows, outbox) = (&status.unfinished, status.unfinished.outbox);
+    let processes = |state| {
+        status
+            .processes
+            .iter()
+            .filter(|it| it.state == state)
+            .count() as u64
+    };
+    let (running, silent) = (
+        processes(ProcessState::Running),
+        processes(ProcessState::Silent),
+    );
+    let noun = |count, one, many| if count == 1 { one } else { many };
+    let figures = [
+        (
+            noun(running, "process running", "processes running"),
+            running,
+            "system",
+        ),
+        ("waiting in the database", rows.waiting, "waiting"),
+        (
+            "unsent in the outbox",
+            outbox.pending + outbox.waiting + outbox.resending,
+            "outbox",
+        ),
+    ];
+    let problems = [
+        (
+            noun(rows.dead_letters, "dead letter", "dead letters"),
+            rows.dead_letters,
+            "dead-letters",
+        ),
+        (
+            noun(rows.blocked_keys, "blocked key", "blocked keys"),
+            rows.blocked_keys,
+            "waiting",
+        ),
+        ("dead in the outbox", outbox.dead, "outbox"),
+        (
+            noun(silent, "process silent", "processes silent"),
+            silent,
+            "system",
+        ),
+    ];
+    let tile = |label, count, view, is_bad| {
+        html! {
+            a.tile.bad[is_bad] href=(Params::view(view).link()) { strong { (Cell::Count(count).to_text()) } " " (label) }
+        }
+    };
+    html! {
+        div.tiles {
+            @for (label, count, view) in figures { @if is_in_use(view, status) { (tile(label, count, view, false)) } }
+            @for (label, count, view) in problems { @if count > 0 { (tile(label, count, view, true)) } }
+        }
+    }
+}
+
+pub(super) async fn system<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+    mut status: Status,
+) -> Result<(String, Markup), PageError> {
+    let (consumer, source) = (request.params.get("consumer"), request.params.get("source"));
+    status.processes.retain(|process| {
+        consumer.is_none_or(|name| process.consumers.iter().any(|it| it == name))
+            && source.is_none_or(|name| process.sources.contains_key(name))
+    });
+    // Among dozens of processes, the few with a problem come first.
+    status.processes.sort_by_key(|it| match it.state {
+        ProcessState::Running => it.alerts.is_empty(),
+        ProcessState::Stopped => true,
+        _ => false,
+    });
+    let changes = admin.audit_log(50).await?;
+    let content = html! {
+        div.heading {
+            h1 { "System" }
+            @if let Some(name) = consumer.or(source) {
+                span.note { "Showing only the processes with " code { (line(name)) } "." }
+                a href="?view=system" { "Show all" }
+            }
+        }
+        @if source.is_some() { (section_if_any(&tables::sources(&status))) }
+        (section(&tables::processes(&status)))
+        (section_if_any(&tables::unused_subscriptions(&status)))
+        (section_if_any(&tables::table_stats(&status.tables)))
+        (section_if_any(&tables::audit_log(&changes)))
+    };
+    Ok(("System".to_owned(), content))
+}

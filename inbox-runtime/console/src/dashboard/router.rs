@@ -1,0 +1,274 @@
+//! The dashboard's router, which checks permissions and dispatches requests.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode, header};
+use axum::middleware::{Next, from_fn};
+use axum::response::{Html, IntoResponse as _, Response};
+use axum::routing::get;
+use inbox_runtime::InboxDatabase;
+use inbox_runtime::admin::Admin;
+use maud::html;
+use tokio::net::TcpListener;
+
+use super::frame::frame;
+use super::request::{PageError, PageRequest, Params};
+use super::security::{Token, is_loopback_host};
+use super::status::SharedStatus;
+use super::submit::change;
+use super::views::show;
+use crate::format::line;
+
+const STYLE: &str = concat!(include_str!("style.css"), include_str!("consumer.css"));
+const SCRIPT: &str = concat!(include_str!("live.js"), include_str!("plot.js"));
+
+const MAX_FORM_BYTES: usize = 16 << 10;
+
+type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
+
+/// A web dashboard that shows processes, dead letters, waiting messages and the outbox.
+///
+/// The dashboard reads from the database, so one instance covers every process. It shows payloads and has no login, so
+/// **put it behind your own authentication**.
+///
+/// # Examples
+///
+/// ```no_run
+/// # #[cfg(feature = "postgres")]
+/// # async fn example(pool: sqlx::PgPool) -> Result<axum::Router, inbox_runtime::admin::AdminError> {
+/// use inbox_runtime::admin::Admin;
+/// use inbox_console::Dashboard;
+/// use inbox_runtime::schema::Tables;
+///
+/// /// The extension that your authentication middleware adds to each request.
+/// #[derive(Clone)]
+/// struct User { name: String, is_on_call: bool }
+///
+/// let admin = Admin::open(pool, &Tables::default()).await?;
+/// let dashboard = Dashboard::new(admin).allow_changes(|request| {
+///     let user = request.extensions.get::<User>()?;
+///     user.is_on_call.then(|| user.name.clone())
+/// });
+/// Ok(axum::Router::new().nest("/admin/inbox", dashboard.router()))
+/// # }
+/// ```
+pub struct Dashboard<Db: InboxDatabase> {
+    admin: Admin<Db>,
+    authorize: Box<Authorize>,
+    status: SharedStatus,
+}
+
+impl<Db: InboxDatabase> Dashboard<Db> {
+    /// Creates a read-only dashboard.
+    #[must_use]
+    pub fn new(admin: Admin<Db>) -> Self {
+        Self {
+            admin,
+            authorize: Box::new(|_| None),
+            status: SharedStatus::default(),
+        }
+    }
+
+    /// Allows visitors to make changes, such as replaying and discarding dead letters.
+    ///
+    /// `who` is called for each request. It returns the visitor's name for the audit log, or `None` to give the visitor
+    /// read-only access. By default, all visitors are read-only.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Admin;
+    /// # use inbox_console::Dashboard;
+    /// # use inbox_runtime::InboxDatabase;
+    /// # fn example<Db: InboxDatabase>(admin: Admin<Db>) {
+    /// # #[derive(Clone)]
+    /// # struct User { name: String }
+    /// // Your authentication middleware adds a `User` to each request.
+    /// let dashboard = Dashboard::new(admin).allow_changes(|request| {
+    ///     request.extensions.get::<User>().map(|user| user.name.clone())
+    /// });
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn allow_changes(
+        mut self,
+        who: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.authorize = Box::new(who);
+        self
+    }
+
+    /// Returns a router that serves the dashboard at `/`. It can be nested under any path.
+    pub fn router<State: Clone + Send + Sync + 'static>(self) -> Router<State> {
+        self.routes().with_state(())
+    }
+
+    #[inline(never)] // See `precompiled`.
+    fn routes(self) -> Router {
+        let page = Arc::new(self);
+        let respond = move |request: Request| async move { page.respond(request).await };
+        Router::new().route("/", get(respond.clone()).post(respond))
+    }
+
+    /// Serves the dashboard on a loopback address, without authentication, until `shutdown` completes.
+    ///
+    /// To prevent DNS rebinding attacks, requests are rejected unless their `Host` header is `localhost` or a loopback
+    /// address.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the listener is not bound to a loopback address.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has the same effect as `shutdown`: the dashboard stops accepting connections, and actions
+    /// that have already started continue in the background.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::Admin;
+    /// # use inbox_console::Dashboard;
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> std::io::Result<()> {
+    /// let listener = tokio::net::TcpListener::bind("127.0.0.1:7878").await?;
+    /// Dashboard::new(admin).serve(listener, inbox_runtime::shutdown_signal()).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn serve(
+        self,
+        listener: TcpListener,
+        shutdown: impl Future<Output = ()>,
+    ) -> io::Result<()> {
+        let serving = serve_on_loopback(self.routes(), listener)?;
+        tokio::select! {
+            ended = serving => ended,
+            () = shutdown => Ok(()),
+        }
+    }
+
+    async fn respond(&self, request: Request) -> Response {
+        let (request, body) = request.into_parts();
+        let Ok(token) = Token::of(&request.headers) else {
+            return (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "cannot generate a CSRF token",
+            )
+                .into_response();
+        };
+        let (by, mut params) = ((self.authorize)(&request), Params::default());
+        params.add(request.uri.query().unwrap_or_default().as_bytes());
+        let file = |kind, text: &'static str| {
+            token.protect(([(header::CONTENT_TYPE, kind)], text).into_response())
+        };
+        let status = match params.get("view") {
+            // An action does not wait for the status.
+            _ if request.method == Method::POST => None,
+            Some("style") => return file("text/css", STYLE),
+            Some("script") => return file("text/javascript", SCRIPT),
+            _ => Some(self.status.for_page(&self.admin, &params).await),
+        };
+        let last = self.status.last().await;
+        let page_request = PageRequest {
+            params,
+            installation: last
+                .as_ref()
+                .map_or_else(|| self.admin.address(), |it| it.installation.clone()),
+            status: last.as_deref().filter(|_| !matches!(status, Some(Err(_)))),
+            by: by.as_deref(),
+            token: by.is_some().then_some(&*token.text),
+        };
+        let response = match status {
+            None => self.submit(&request, body, &page_request, &token).await,
+            Some(status) => show(&self.admin, &page_request, status.as_deref())
+                .await
+                .map(|page| Html(page.0).into_response()),
+        };
+        token.protect(response.unwrap_or_else(|PageError(status, message)| {
+            let content = html! {
+                div.banner.bad role="alert" { h1 { "Request failed" } p { (line(&message)) } }
+                p { a href=(page_request.params.without("done").link()) { "Go back" } }
+            };
+            (
+                status,
+                Html(frame(&page_request, "Request failed", false, &content).0),
+            )
+                .into_response()
+        }))
+    }
+
+    async fn submit(
+        &self,
+        request: &Parts,
+        body: Body,
+        page_request: &PageRequest<'_>,
+        token: &Token,
+    ) -> Result<Response, PageError> {
+        let forbidden = |message: &str| PageError(StatusCode::FORBIDDEN, message.to_owned());
+        let by = page_request
+            .by
+            .ok_or_else(|| forbidden("you have read-only access"))?;
+        // Take the action and its confirmation only from the form. A link on another site could set query parameters.
+        let mut form = ["token", "action", "target", "sure", "as_of"]
+            .iter()
+            .fold(page_request.params.clone(), |form, name| form.without(name));
+        form.add(&to_bytes(body, MAX_FORM_BYTES).await.unwrap_or_default());
+        if !token.accepts(&request.headers, form.get("token")) {
+            return Err(forbidden(
+                "the CSRF check failed; make sure that cookies are enabled, and reload the page",
+            ));
+        }
+        change(&self.admin, page_request, &form, by.to_owned()).await
+    }
+}
+
+type Serving = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
+
+fn serve_on_loopback(routes: Router, listener: TcpListener) -> io::Result<Serving> {
+    let address = listener.local_addr()?;
+    if !address.ip().is_loopback() {
+        return Err(io::Error::other(format!(
+            "cannot serve the dashboard on {address}, because it has no login; bind to 127.0.0.1, or put \
+                 `Dashboard::router` behind your own authentication"
+        )));
+    }
+    let loopback_only =
+        async |request: Request, next: Next| match is_loopback_host(request.headers()) {
+            true => next.run(request).await,
+            false => (
+                StatusCode::MISDIRECTED_REQUEST,
+                "open the dashboard at localhost",
+            )
+                .into_response(),
+        };
+    let serving = axum::serve(listener, routes.layer(from_fn(loopback_only)));
+    Ok(Box::pin(serving.into_future()))
+}
+
+/// Compiles the dashboard here for each enabled database, so that applications only link to it.
+///
+/// rustc reuses a dependency's instance of a generic function if that function is `#[inline(never)]`.
+#[cfg(not(test))]
+#[allow(dead_code, reason = "naming a function in a static instantiates it")]
+mod precompiled {
+    #[cfg(feature = "postgres")]
+    static POSTGRES: Routes<sqlx::Postgres> = super::Dashboard::routes;
+    #[cfg(feature = "mysql")]
+    static MYSQL: Routes<sqlx::MySql> = super::Dashboard::routes;
+    #[cfg(feature = "sqlite")]
+    static SQLITE: Routes<sqlx::Sqlite> = super::Dashboard::routes;
+
+    type Routes<Db> = fn(super::Dashboard<Db>) -> axum::Router;
+}
+
+impl<Db: InboxDatabase> fmt::Debug for Dashboard<Db> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Dashboard").finish_non_exhaustive()
+    }
+}

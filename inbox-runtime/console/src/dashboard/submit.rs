@@ -1,0 +1,139 @@
+//! Handles a submitted form: asks for confirmation if needed, then runs the action.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse as _, Redirect, Response};
+use inbox_runtime::InboxDatabase;
+use inbox_runtime::admin::{Admin, AdminError};
+use maud::html;
+
+use super::find::unfinished;
+use super::frame::frame;
+use super::request::{PageError, PageRequest, Params, microseconds};
+use crate::action::Action;
+use crate::format::line;
+use crate::outcome::MAX_ERRORS_SHOWN;
+use crate::rows::RowAction;
+
+/// How long the browser waits for an action. A slower one continues in the background.
+const MAX_WAIT: Duration = Duration::from_secs(3);
+
+/// `form` also contains the query parameters.
+pub(super) async fn change<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+    form: &Params,
+    by: String,
+) -> Result<Response, PageError> {
+    let now = admin.now().await?;
+    let as_of = form.time("as_of")?.unwrap_or(now);
+    let (mut action, mut back) = (
+        action(&form.with("as_of", microseconds(as_of)))?.limit_to(as_of),
+        request.params.without("done"),
+    );
+    if form.get("sure") == Some("all-consumers") {
+        action.allow_all_consumers();
+    }
+    let confirmation = match form.get("sure") {
+        Some(_) => Ok(None),
+        None => action.confirmation(admin).await,
+    };
+    if let Err(error @ AdminError::Unfinished { records }) = &confirmation {
+        let page = frame(
+            request,
+            "Nothing was erased",
+            false,
+            &unfinished(error, records),
+        );
+        return Ok((StatusCode::CONFLICT, Html(page.0)).into_response());
+    }
+    if let Some(confirmation) = confirmation? {
+        let installation = admin.installation().await?;
+        let question = html! {
+            div.banner.confirmation {
+                h1 { "Are you sure?" }
+                p { "Installation: " strong { (line(&installation)) } }
+                p {
+                    "This will " strong { (line(&confirmation.text)) } ". "
+                    "The audit log will show " (line(&by)) " as the operator."
+                }
+                form.heading method="post" {
+                    @for (name, value) in form.with("as_of", microseconds(as_of)).pairs() {
+                        input type="hidden" name=(name) value=(value);
+                    }
+                    @if action.lacks_consumer() {
+                        button name="sure" value="all-consumers" { "Confirm for all consumers" }
+                    } @else {
+                        button name="sure" value="yes" { "Confirm" }
+                    }
+                    a href=(back.link()) { "Cancel" }
+                }
+            }
+        };
+        return Ok(Html(frame(request, "Are you sure?", false, &question).0).into_response());
+    }
+    if matches!(
+        action,
+        Action::Rows(
+            RowAction::Discard | RowAction::Forget | RowAction::DeadLetter | RowAction::RetryNow(_),
+            _
+        )
+    ) {
+        back = back.without("id");
+    }
+    // Spawn a task, so that the action is not canceled if the browser disconnects.
+    let admin = admin.clone();
+    let running = tokio::spawn(async move { action.run(&admin, &by, |_| ()).await });
+    if let Ok(Ok(outcome)) = tokio::time::timeout(MAX_WAIT, running).await {
+        let outcome = outcome?;
+        if !outcome.errors.is_empty() {
+            let errors = Vec::from_iter(outcome.errors.into_iter().take(MAX_ERRORS_SHOWN));
+            let text = format!("{}: {}", outcome.text, errors.join("; "));
+            return Err(PageError(StatusCode::CONFLICT, text));
+        }
+    }
+    Ok(Redirect::to(&back.with("done", microseconds(now)).link()).into_response())
+}
+
+fn action(form: &Params) -> Result<Action, PageError> {
+    match (form.get("action"), form.get("target").map(str::to_owned)) {
+        (Some("pause-consumer"), Some(name)) => Ok(Action::PauseConsumer(name)),
+        (Some("resume-consumer"), Some(name)) => Ok(Action::ResumeConsumer(name)),
+        (Some("clear-missed"), Some(source)) => Ok(Action::ClearMissed(source)),
+        (Some("close-breaker"), Some(name)) => Ok(Action::CloseBreaker(name)),
+        (Some("outbox-cancel-resend"), None) => Ok(Action::CancelResend(None)),
+        _ => message_action(form),
+    }
+}
+
+fn message_action(form: &Params) -> Result<Action, PageError> {
+    let invalid = |text: &str| PageError(StatusCode::BAD_REQUEST, text.to_owned());
+    let ids = form.targets()?;
+    // An action on all rows has a name of its own, so that an empty selection cannot be mistaken for it.
+    let action = match form.get("action").unwrap_or_default() {
+        name if ids.is_empty() => {
+            return Ok(match name {
+                "replay-all" => Action::ReplayAll(form.filter()?),
+                "discard-all" => Action::DiscardAll(form.filter()?),
+                "retry-all" => Action::RetryAllNow(form.filter()?),
+                "erase" => Action::Erase(form.filter()?),
+                "outbox-retry-all" => Action::RetryAllOutbox,
+                "outbox-resend" => Action::Resend(form.filter()?),
+                _ => return Err(invalid("nothing is selected; select at least one row")),
+            });
+        }
+        "replay" => RowAction::Replay,
+        "force-replay" => RowAction::ForceReplay { known_until: None },
+        "discard" => RowAction::Discard,
+        "forget" => RowAction::Forget,
+        "retry-now" => RowAction::RetryNow(form.filter()?.into()),
+        "dead-letter" => RowAction::DeadLetter,
+        "resume" => RowAction::Resume,
+        "skip" => RowAction::Skip,
+        "outbox-retry" => RowAction::RetryOutbox,
+        "outbox-discard" => RowAction::DiscardOutbox,
+        _ => return Err(invalid("the action is unknown, or takes no `target`")),
+    };
+    Ok(Action::rows(action, ids))
+}

@@ -1,0 +1,82 @@
+//! The result of a search for a message, as the CLI and the dashboard show it.
+
+use inbox_runtime::admin::{ConsumerRecord, MessageRecord, RecordKind, WaitingState};
+
+use super::table::Cell::{self, Empty, Id, Span, State, Time};
+use super::table::Table;
+
+const NOT_FOUND: &str = "Not found. The message has not arrived or is still in flight, was dropped or forgotten, or \
+    is older than the retention. The id of a CloudEvent includes its source, as in `8:/shop-eu:1`.";
+
+pub(super) fn records(title: &'static str, records: &[MessageRecord]) -> Table {
+    let rows = records.iter().map(|record| {
+        [
+            ("tenant", record.tenant.as_ref().into()),
+            ("message id", record.message_id.as_ref().into()),
+            ("consumer", record.consumer.as_ref().into()),
+            ("state", state(record.kind)),
+            ("time", Time(record.time)),
+            ("id", record.id.map_or(Empty, Id)),
+            ("type", record.message_type.as_ref().into()),
+            ("correlation id", record.correlation_id.as_ref().into()),
+            ("detail", detail(record)),
+            ("published id", record.published_id.as_ref().into()),
+            (
+                "content",
+                Cell::text(if record.is_erased { "erased" } else { "" }),
+            ),
+            ("failure", record.failure.as_ref().into()),
+        ]
+    });
+    Table::new(title, NOT_FOUND, rows).without_empty_columns()
+}
+
+/// Returns a warning if the search may have stopped at its limit.
+pub(super) fn truncation(records: &[MessageRecord], limit: u32) -> Option<String> {
+    (records.len() >= limit as usize)
+        .then(|| format!("Showing at most {limit} rows from each table."))
+}
+
+pub(super) fn retention(consumers: &[ConsumerRecord]) -> Table {
+    let rows = consumers.iter().map(|consumer| {
+        [
+            ("consumer", Cell::text(&consumer.name)),
+            (
+                "claims kept for",
+                consumer.processed_retention.map_or(Empty, Span),
+            ),
+            ("purged up to", consumer.watermark.map_or(Empty, Time)),
+        ]
+    });
+    Table::new("Retention", "No consumer has started yet.", rows)
+}
+
+fn state(kind: RecordKind) -> Cell {
+    match kind {
+        RecordKind::Processed => State("processed", true),
+        RecordKind::Stored => Cell::text("stored"),
+        RecordKind::Waiting(_) => Cell::text("waiting"),
+        RecordKind::Running => Cell::text("running"),
+        RecordKind::Attempted => Cell::text("attempted"),
+        RecordKind::DeadLettered => State("dead-lettered", false),
+        RecordKind::Blocking => State("blocking", false),
+        RecordKind::Replayed => Cell::text("replayed"),
+        RecordKind::Discarded => Cell::text("discarded"),
+        RecordKind::StepStarted => Cell::text("step started"),
+        RecordKind::StepCompleted => Cell::text("step completed"),
+        RecordKind::Unsent => Cell::text("published, unsent"),
+        RecordKind::Sent => Cell::text("published"),
+        other => Cell::debug(other),
+    }
+}
+
+fn detail(record: &MessageRecord) -> Cell {
+    Cell::text(match record.kind {
+        RecordKind::Waiting(WaitingState::Due) => "its consumer is busy, paused or not running",
+        RecordKind::Waiting(WaitingState::Delayed) => "delayed until its next attempt",
+        RecordKind::Waiting(WaitingState::Scheduled) => "scheduled with `not_before`",
+        RecordKind::Waiting(WaitingState::Blocked) => "behind a message with its ordering key",
+        RecordKind::Blocking => "its ordering key is blocked",
+        _ => record.detail.as_deref().unwrap_or_default(),
+    })
+}

@@ -1,0 +1,58 @@
+//! The dashboard and the command-line tool for operators of an [`inbox_runtime`] service.
+//!
+//! Both show whether the service is keeping up, and find, replay and discard its messages. They need only its database.
+//! They use nothing but the public [`Admin`](inbox_runtime::admin::Admin) API, so your own tools can do everything that
+//! they do. See [Operating an inbox](inbox_runtime::guide::operating) in the guide.
+//!
+//! # The command-line tool
+//!
+//! ```sh
+//! cargo install inbox-console --features cli
+//! DATABASE_URL=postgres://localhost/shop inbox status
+//! ```
+//!
+//! # The dashboard
+//!
+//! [`Dashboard`] is an axum 0.8 router. It shows payloads and has no login, so **put it behind your own
+//! authentication**.
+//!
+//! ```
+//! # use inbox_runtime::{Inbox, InboxDatabase};
+//! # fn example<Db: InboxDatabase>(inbox: &Inbox<Db>) -> axum::Router {
+//! let dashboard = inbox_console::Dashboard::new(inbox.admin());
+//! axum::Router::new().nest("/admin/inbox", dashboard.router())
+//! # }
+//! ```
+//!
+//! # Feature flags
+//!
+//! Only `postgres` is enabled by default. Enable the same databases as for `inbox-runtime`: the dashboard is then
+//! compiled once, in this crate, instead of with every build of your application.
+//!
+//! | Feature | Enables |
+//! |---|---|
+//! | `postgres` | PostgreSQL |
+//! | `mysql` | MariaDB and MySQL |
+//! | `sqlite` | SQLite |
+//! | `cli` | The `inbox` binary, with all three databases and TLS |
+#![cfg_attr(not(feature = "cli"), expect(dead_code))]
+
+// The CLI and the dashboard share their tables and actions. Text from a message is escaped only when it is displayed,
+// so each of the two does its own escaping. Other services may share the tables, so a bulk action needs a consumer or
+// `all_consumers`.
+mod action;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod cli;
+mod dashboard;
+mod format;
+mod found;
+mod moment;
+mod outcome;
+mod queries;
+mod rows;
+mod scope;
+mod table;
+mod tables;
+
+pub use dashboard::Dashboard;

@@ -1,0 +1,96 @@
+//! The data that both the CLI and the dashboard read, beyond single calls to `Admin`.
+
+use std::time::Duration;
+
+use inbox_runtime::InboxDatabase;
+use inbox_runtime::admin::{
+    Admin, AdminError, ConsumerRecord, ConsumerState, ConsumerStatus, Filter, OutboxEntry,
+    OutboxState, Status,
+};
+use inbox_runtime::monitor::{Alert, AlertKind};
+
+/// When a repeated read of the status starts over. After a failover, its connection may never respond.
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The states of unsent messages with their names, the most urgent first.
+pub(super) const OUTBOX_STATES: [(&str, OutboxState); 5] = [
+    ("dead", OutboxState::Dead),
+    ("waiting", OutboxState::Waiting),
+    ("pending", OutboxState::Pending),
+    ("resending", OutboxState::Resending),
+    ("scheduled", OutboxState::Scheduled),
+];
+
+#[derive(serde::Serialize)]
+pub(super) struct Unsent {
+    pub(super) state: &'static str,
+    #[serde(flatten)]
+    pub(super) entry: OutboxEntry,
+}
+
+/// Lists the oldest outbox messages in each state, or `only` in one.
+pub(super) async fn unsent<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    only: Option<&str>,
+    filter: &Filter,
+) -> Result<Vec<Unsent>, AdminError> {
+    let mut unsent = Vec::new();
+    for (state, value) in OUTBOX_STATES {
+        if only.is_none_or(|only| only == state) {
+            let entries = admin.outbox().list(value, filter).await?.entries;
+            unsent.extend(entries.into_iter().map(|entry| Unsent { state, entry }));
+        }
+    }
+    Ok(unsent)
+}
+
+pub(super) async fn record_of<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    name: &str,
+) -> Result<ConsumerRecord, AdminError> {
+    let (records, name) = (admin.consumers().await?, name.to_owned());
+    let record = records.into_iter().find(|it| it.name == name);
+    record.ok_or(AdminError::ConsumerNotFound { name })
+}
+
+/// Falls back on the record for a consumer that has not reported in the last hour.
+pub(super) fn status_of(record: &ConsumerRecord, status: &Status) -> ConsumerStatus {
+    let mut consumer = status
+        .consumers
+        .get(&record.name)
+        .cloned()
+        .unwrap_or_default();
+    if record.paused_at.is_some() {
+        consumer.state = ConsumerState::Paused;
+    }
+    consumer
+}
+
+/// Returns `true` if an alert is about a consumer or one of its sources.
+pub(super) fn concerns(alert: &Alert, name: &str, consumer: &ConsumerStatus) -> bool {
+    match (&alert.subject.consumer, &alert.subject.source) {
+        (Some(subject), _) => subject == name,
+        (None, source) => source
+            .as_ref()
+            .is_some_and(|it| consumer.sources.contains(it)),
+    }
+}
+
+/// Keeps only the alerts, sources and processes of one consumer.
+pub(super) fn narrowed(mut status: Status, name: &str, consumer: &ConsumerStatus) -> Status {
+    status.alerts.retain(|it| concerns(it, name, consumer));
+    status
+        .sources
+        .retain(|source, _| consumer.sources.contains(source));
+    status
+        .processes
+        .retain(|process| process.consumers.iter().any(|it| it == name));
+    status.consumers = [(name.to_owned(), consumer.clone())].into();
+    status
+}
+
+/// A consumer's state does not tell about the breaker of a source, or about its own while it is paused.
+pub(super) fn has_open_breaker(narrowed: &Status) -> bool {
+    let mut kinds = narrowed.alerts.iter().map(|alert| alert.kind);
+    kinds.any(|kind| matches!(kind, AlertKind::BreakerOpen | AlertKind::SourceHeld))
+}

@@ -1,0 +1,592 @@
+//! The tables that the CLI and the dashboard share.
+
+use std::time::Duration;
+
+use inbox_runtime::Envelope;
+use inbox_runtime::admin::{
+    AuditEntry, BlockedKey, CatchUp, ConsumerState, ConsumerStatus, DeadLetterCause,
+    DeadLetterEntry, DeadLetterReason, MessageCounts, Partition, ProcessState, Status, StoredEntry,
+    StoredMessage, TableStats, Unfinished, WaitingEntry, WaitingState,
+};
+use inbox_runtime::monitor::AlertKind;
+use serde::Serialize;
+
+use super::format;
+use super::queries::{Unsent, concerns};
+use super::table::Cell::{self, Bytes, Count, Empty, Figure, Id, Number, Rate, Span, State, Time};
+use super::table::Table;
+
+/// The minimum age of a table's oldest row for a growth estimate.
+const MIN_SPAN: Duration = Duration::from_mins(10);
+
+pub(super) fn consumer_name(name: &str) -> &str {
+    if name.is_empty() {
+        "(no handler)"
+    } else {
+        name
+    }
+}
+
+pub(super) fn unfinished(found: &Unfinished) -> Table {
+    let outbox = found.outbox;
+    let unsent = outbox.pending + outbox.waiting + outbox.resending;
+    let unless_none = |count, age| if_any(count, |_| Span(age));
+    let row = [
+        ("dead letters", if_any(found.dead_letters, Count)),
+        ("waiting", if_any(found.waiting, Count)),
+        (
+            "longest overdue",
+            unless_none(found.oldest_waiting.as_secs(), found.oldest_waiting),
+        ),
+        ("blocked keys", if_any(found.blocked_keys, Count)),
+        ("outbox unsent", if_any(unsent, Count)),
+        ("outbox lag", unless_none(unsent, outbox.lag)),
+        ("outbox dead", if_any(outbox.dead, Count)),
+    ];
+    Table::new("Unfinished", "", [row])
+}
+
+pub(super) fn consumers(status: &Status) -> Table {
+    let rows = status.consumers.iter().map(|(name, consumer)| {
+        let errors = consumer.minutes.iter().map(errors).sum();
+        [
+            ("consumer", Cell::text(consumer_name(name))),
+            (
+                "state",
+                if name.is_empty() {
+                    Empty
+                } else {
+                    consumer_state(status, name, consumer)
+                },
+            ),
+            (
+                "backlog",
+                backlog(consumer.backlog, consumer.is_backlog_partial),
+            ),
+            ("msg/s", throughput(consumer.per_second, consumer.processes)),
+            ("median", handler_time(consumer.median)),
+            ("p99", handler_time(consumer.p99)),
+            ("busy", busy(consumer)),
+            ("catch-up", catch_up(consumer.catch_up)),
+            ("errors/h", if_any(errors, Number)),
+        ]
+    });
+    Table::new("Consumers", "No inbox has reported in the last hour.", rows)
+}
+
+/// A running consumer shows its worst problem, because it may be processing nothing.
+pub(super) fn consumer_state(status: &Status, name: &str, consumer: &ConsumerStatus) -> Cell {
+    let has = |kind| {
+        let mut alerts = status.alerts.iter();
+        alerts.any(|it| it.kind == kind && concerns(it, name, consumer))
+    };
+    match consumer.state {
+        ConsumerState::Running if has(AlertKind::SourceDown) => State("source down", false),
+        ConsumerState::Running if has(AlertKind::Failing) => State("failing", false),
+        ConsumerState::Running if has(AlertKind::BlockedKeys) => State("blocked keys", false),
+        ConsumerState::Running if has(AlertKind::DeadLetters) => State("dead letters", false),
+        ConsumerState::Running => State("running", true),
+        ConsumerState::Behind => State("behind", false),
+        ConsumerState::Paused => State("paused", false),
+        ConsumerState::BreakerOpen => State("breaker open", false),
+        ConsumerState::NotRunning => State("not running", false),
+        other => Cell::debug(other),
+    }
+}
+
+pub(super) fn backlog(count: Option<u64>, is_partial: bool) -> Cell {
+    match count {
+        Some(count) if is_partial => Figure(format!("{}+", format::number(count))),
+        Some(count) => Number(count),
+        None => Figure("unknown".to_owned()),
+    }
+}
+
+/// Is empty instead of zero without processes, because one that does not report may still be working.
+pub(super) fn throughput(per_second: f64, processes: u64) -> Cell {
+    if_any(processes, |_| Rate(per_second))
+}
+
+/// Most dead letters also count as a failed attempt, but a message can be dead-lettered without one.
+pub(super) fn errors(minute: &MessageCounts) -> u64 {
+    minute.failures.max(minute.dead_letters)
+}
+
+pub(super) fn if_any(count: u64, cell: impl FnOnce(u64) -> Cell) -> Cell {
+    if count == 0 { Empty } else { cell(count) }
+}
+
+pub(super) fn handler_time(time: Option<Duration>) -> Cell {
+    time.map_or(Empty, |time| Figure(format::latency(time)))
+}
+
+pub(super) fn busy(consumer: &ConsumerStatus) -> Cell {
+    consumer
+        .utilization
+        .map_or(Empty, |share| Figure(format!("{:.0}%", share * 100.0)))
+}
+
+pub(super) fn catch_up(estimate: CatchUp) -> Cell {
+    match estimate {
+        CatchUp::CaughtUp => Cell::text("caught up"),
+        CatchUp::Unknown => Cell::text("unknown"),
+        CatchUp::In(time) => Cell::text(format!("in {}", format::span(time))),
+        CatchUp::NotCatchingUp => State("not catching up", false),
+        other => Cell::debug(other),
+    }
+}
+
+pub(super) fn sources(status: &Status) -> Table {
+    let rows = status.sources.iter().map(|(name, source)| {
+        let state = match (source.connected, source.processes) {
+            (_, 0) => State("not running", false),
+            (0, _) => State("down", false),
+            (connected, all) if connected < all => State("partly down", false),
+            _ => State("up", true),
+        };
+        [
+            ("source", Cell::text(name)),
+            ("state", state),
+            ("backlog", backlog(source.backlog, false)),
+            ("msg/s", throughput(source.per_second, source.processes)),
+            ("consumers", Cell::text(source.consumers.join(", "))),
+            ("queue", source.queue.as_ref().into()),
+        ]
+    });
+    Table::new("Sources", "No sources.", rows)
+}
+
+pub(super) fn consumer_records(records: &[inbox_runtime::admin::ConsumerRecord]) -> Table {
+    let rows = records.iter().map(|record| {
+        [
+            ("consumer", Cell::text(&record.name)),
+            (
+                "processed retention",
+                record.processed_retention.map_or(Empty, Span),
+            ),
+            (
+                "stored retention",
+                record.stored_retention.map_or(Empty, Span),
+            ),
+            ("watermark", record.watermark.map_or(Empty, Time)),
+            (
+                "partitioned from",
+                record.partitioned_from.map_or(Empty, Time),
+            ),
+            ("waits for", record.standbys.as_ref().into()),
+            ("paused at", record.paused_at.map_or(Empty, Time)),
+            ("paused by", record.paused_by.as_ref().into()),
+        ]
+    });
+    Table::new("Consumers", "No inbox has started on these tables.", rows)
+        .without_empty("waits for")
+}
+
+pub(super) fn subscriptions(status: &Status, consumer: &ConsumerStatus) -> Table {
+    let rows = consumer.subscriptions.iter().map(|it| {
+        let is_unused = status.unused_subscriptions.contains(it);
+        [
+            ("source", or_any(it.source.as_deref())),
+            ("type", or_any(it.message_type.as_deref())),
+            (
+                "note",
+                Cell::text(if is_unused {
+                    "no messages since startup"
+                } else {
+                    ""
+                }),
+            ),
+        ]
+    });
+    Table::new("Subscriptions", "None.", rows)
+}
+
+fn or_any(name: Option<&str>) -> Cell {
+    Cell::text(name.unwrap_or("*"))
+}
+
+pub(super) fn unused_subscriptions(status: &Status) -> Table {
+    let rows = status.unused_subscriptions.iter().map(|unused| {
+        [
+            ("consumer", Cell::text(&unused.consumer)),
+            ("source", or_any(unused.source.as_deref())),
+            ("type", or_any(unused.message_type.as_deref())),
+        ]
+    });
+    Table::new(
+        "Subscriptions with no messages since startup",
+        "None.",
+        rows,
+    )
+}
+
+pub(super) fn processes(status: &Status) -> Table {
+    let rows = status.processes.iter().map(|process| {
+        let joined = |names: Vec<&str>| Cell::text(names.join(", "));
+        let sources = |are_up: bool| {
+            let is_running = process.state == ProcessState::Running;
+            let sources = process
+                .sources
+                .iter()
+                .filter(|(_, is_up)| **is_up == are_up && is_running);
+            joined(sources.map(|(name, _)| name.as_str()).collect())
+        };
+        let consumers = process.consumers.iter().map(String::as_str);
+        let consumers = consumers.chain(process.has_relay.then_some("(relay)"));
+        let state = match process.state {
+            ProcessState::Running if process.alerts.is_empty() => State("running", true),
+            ProcessState::Running => State("unhealthy", false),
+            ProcessState::Stopped => Cell::text("stopped"),
+            ProcessState::Silent => State("silent", false),
+            other => Cell::debug(other),
+        };
+        [
+            ("process", Cell::text(&process.name)),
+            ("state", state),
+            ("last report", Time(process.reported_at)),
+            ("sources up", sources(true)),
+            ("sources down", sources(false)),
+            ("consumers", joined(consumers.collect())),
+        ]
+    });
+    Table::new(
+        "Processes",
+        "No process has reported in the last ten minutes.",
+        rows,
+    )
+}
+
+#[derive(Serialize)]
+pub(super) struct TableGrowth<'a> {
+    #[serde(flatten)]
+    table: &'a TableStats,
+    rows_per_day: Option<u64>,
+    bytes_per_day: Option<u64>,
+    steady_state_bytes: Option<u64>,
+}
+
+/// Estimates growth from the age of the oldest row, and the steady state as growth times retention.
+pub(super) fn growth(table: &TableStats) -> TableGrowth<'_> {
+    let in_time = |amount: u64, time: Option<Duration>| {
+        let span = table.oldest.filter(|span| *span >= MIN_SPAN)?;
+        Some((amount as f64 * time?.div_duration_f64(span)).round() as u64)
+    };
+    let day = Some(Duration::from_hours(24));
+    TableGrowth {
+        table,
+        rows_per_day: in_time(table.rows, day),
+        bytes_per_day: in_time(table.bytes, day),
+        steady_state_bytes: in_time(table.bytes, table.retention),
+    }
+}
+
+pub(super) fn table_stats(tables: &[TableStats]) -> Table {
+    let rows = tables.iter().map(|table| {
+        let growth = growth(table);
+        [
+            ("table", Cell::text(&table.name)),
+            ("rows", Number(table.rows)),
+            ("size", Bytes(table.bytes)),
+            ("rows a day", growth.rows_per_day.map_or(Empty, Number)),
+            ("growth a day", growth.bytes_per_day.map_or(Empty, Bytes)),
+            ("retention", table.retention.map_or(Empty, Span)),
+            (
+                "steady state",
+                growth.steady_state_bytes.map_or(Empty, Bytes),
+            ),
+            ("purge lag", table.purge_lag.map_or(Empty, Span)),
+        ]
+    });
+    Table::new("Tables", "", rows)
+}
+
+pub(super) fn partitions(partitions: &[Partition]) -> Table {
+    let rows = partitions.iter().map(|partition| {
+        let state = match partition.is_attached {
+            true => State("attached", true),
+            false => State("detached", false),
+        };
+        [
+            ("consumer", Cell::text(&partition.consumer)),
+            ("start", Cell::text(format::timestamp(partition.start))),
+            ("end", Cell::text(format::timestamp(partition.end))),
+            ("rows", Number(partition.rows)),
+            ("size", Bytes(partition.bytes)),
+            ("expires", partition.expires_at.map_or(Empty, Time)),
+            ("state", state),
+            ("table", Cell::text(&partition.name)),
+        ]
+    });
+    Table::new("Partitions", "No partitions.", rows)
+}
+
+pub(super) fn audit_log(entries: &[AuditEntry]) -> Table {
+    let rows = entries.iter().map(|entry| {
+        let result = entry.result.as_deref().unwrap_or("running or interrupted");
+        [
+            ("when", Time(entry.started_at)),
+            ("who", Cell::text(&entry.by)),
+            ("action", Cell::text(&entry.action)),
+            ("result", Cell::text(result)),
+        ]
+    });
+    Table::new("Audit log", "No changes yet.", rows)
+}
+
+pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
+    let rows = entries.iter().map(|entry| {
+        [
+            ("id", Id(entry.id.into())),
+            ("failed", Time(entry.last_failed_at)),
+            ("consumer", entry.consumer.as_ref().into()),
+            ("tenant", entry.tenant.as_ref().into()),
+            ("message id", entry.message_id.as_ref().into()),
+            ("reason", Cell::text(entry.reason.as_str())),
+            ("failure", Cell::text(&entry.failure)),
+        ]
+    });
+    Table::new("Dead letters", "No dead letters.", rows).without_empty("tenant")
+}
+
+pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
+    let rows = causes.iter().map(|cause| {
+        [
+            ("id", Cell::text(&cause.id)),
+            ("count", Number(cause.count)),
+            ("first failed", Time(cause.first_failed_at)),
+            ("last failed", Time(cause.last_failed_at)),
+            ("consumer", cause.consumer.as_ref().into()),
+            ("reason", Cell::text(cause.reason.as_str())),
+            ("failure", Cell::text(&cause.pattern)),
+        ]
+    });
+    Table::new("Dead letters by cause", "No dead letters.", rows)
+}
+
+pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -> Table {
+    let state = match (entry.is_open(), is_processed) {
+        (true, _) if entry.rerun.is_some() => State("open (a rerun of a processed message)", false),
+        (true, _) if entry.replays > 0 => State("open (failed again after a replay)", false),
+        (true, _) => State("open", false),
+        (false, _) if entry.is_erased => Cell::text("replayed and erased"),
+        (false, _) if entry.rerun.is_some() => Cell::text("replayed as a rerun"),
+        (false, Some(true)) => State("replayed and processed", true),
+        (false, Some(false)) => Cell::text("replayed (not finished, or its claim has expired)"),
+        (false, None) if entry.message_id.is_none() => {
+            Cell::text("replayed (a failure creates a new dead letter)")
+        }
+        (false, None) => Cell::text("replayed"),
+    };
+    let row = [
+        ("id", Id(entry.id.into())),
+        ("state", state),
+        ("reason", Cell::text(entry.reason.as_str())),
+        ("consumer", entry.consumer.as_ref().into()),
+        ("source", Cell::text(&entry.source)),
+        ("tenant", entry.tenant.as_ref().into()),
+        ("message id", entry.message_id.as_ref().into()),
+        ("type", entry.message_type.as_ref().into()),
+        ("handler", entry.handler.as_ref().into()),
+        ("attempts", Number(entry.attempts.into())),
+        ("created", entry.created_at.map_or(Empty, Time)),
+        ("first failed", Time(entry.first_failed_at)),
+        ("last failed", Time(entry.last_failed_at)),
+        ("replayed", entry.replayed_at.map_or(Empty, Time)),
+        ("replayed by", entry.replayed_by.as_ref().into()),
+        ("size", Bytes(entry.payload_bytes)),
+    ];
+    Table::new("Dead letter", "", [row]).without_empty("tenant")
+}
+
+/// Returns advice on how to resolve a dead letter.
+pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
+    use DeadLetterReason as R;
+    match entry.reason {
+        R::InvalidId => {
+            "If the message has an id in another place, pass that to `SourceConfig::id` and replay it. Otherwise, \
+             resend the message with an id and discard this dead letter."
+        }
+        R::UnknownType if entry.message_type.is_none() => {
+            "If the message has a type in another place, pass that to `SourceConfig::message_type` and replay it. \
+             Otherwise, resend the message with a type and discard this dead letter."
+        }
+        R::UnknownType => "Deploy a handler for this message type, then replay the message.",
+        R::Undecodable if entry.consumer.is_none() => {
+            "If the payload is damaged, resend the message and discard this dead letter. If it is not meant to be \
+             JSON, list the place of its type first in the source's `message_type`, then replay it."
+        }
+        R::Blocked => {
+            "Another dead letter has the same message id. Discard the wrong one and replay the other."
+        }
+        R::HandlerCommitted => {
+            "The handler may have committed only some of its writes. Check the data, then force a replay or discard \
+             the message."
+        }
+        R::Collision => {
+            "A different message with the same id was processed. Fix the producer, then force a replay or discard \
+             this message."
+        }
+        R::Late => {
+            "This message is too old to be checked for duplicates. If your data shows that it was never processed, \
+             force a replay. Otherwise, discard it."
+        }
+        R::InvalidTenant => {
+            "Correct the builder's `tenant` and replay, or have the producer resend it with a tenant and discard this."
+        }
+        R::InvalidCreatedAt => {
+            "Fix the handler's `created_at` option and replay the message, or resend it with a valid time and discard \
+             this dead letter. A forced replay runs it without a time, so a corrected copy may be applied as well."
+        }
+        R::Canceled => "Replay the message to run it now, or discard it.",
+        _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct Header<'a> {
+    name: &'a str,
+    value: String,
+}
+
+pub(super) fn header_list(envelope: &Envelope) -> Vec<Header<'_>> {
+    let properties = [
+        ("(content type)", &envelope.content_type),
+        ("(correlation id)", &envelope.correlation_id),
+        ("(key)", &envelope.key),
+    ];
+    let properties = properties
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value.clone()?)));
+    let headers = envelope.headers.entries().map(|(name, value)| {
+        let bytes = value.unwrap_or_default();
+        match str::from_utf8(bytes) {
+            Ok(text) => (name, text.to_owned()),
+            Err(_) => (name, bytes.escape_ascii().to_string()),
+        }
+    });
+    let all = properties.chain(headers);
+    all.map(|(name, value)| Header { name, value }).collect()
+}
+
+pub(super) fn headers(envelope: &Envelope) -> Table {
+    let rows = header_list(envelope)
+        .into_iter()
+        .map(|Header { name, value }| [("name", Cell::text(name)), ("value", Cell::text(value))]);
+    Table::new("Headers", "No headers.", rows)
+}
+
+pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
+    let rows = entries.iter().map(|entry| {
+        [
+            ("id", Id(entry.id.into())),
+            ("state", waiting_state(entry)),
+            ("consumer", Cell::text(&entry.consumer)),
+            ("tenant", entry.tenant.as_ref().into()),
+            ("message id", entry.message_id.as_ref().into()),
+            ("ordering key", entry.ordering_key.as_ref().into()),
+            ("attempts", Number(entry.attempts.into())),
+            ("due", Time(entry.next_attempt_at)),
+            ("failure", entry.failure.as_ref().into()),
+        ]
+    });
+    Table::new("Waiting messages", "No messages are waiting.", rows).without_empty("tenant")
+}
+
+pub(super) fn waiting_message(message: &StoredMessage) -> Table {
+    let entry = &message.entry;
+    let row = [
+        ("id", Id(entry.id.into())),
+        ("state", waiting_state(entry)),
+        ("consumer", Cell::text(&entry.consumer)),
+        ("source", Cell::text(&message.source)),
+        ("tenant", entry.tenant.as_ref().into()),
+        ("message id", entry.message_id.as_ref().into()),
+        ("type", message.message_type.as_ref().into()),
+        ("ordering key", entry.ordering_key.as_ref().into()),
+        ("attempts", Number(entry.attempts.into())),
+        ("due", Time(entry.next_attempt_at)),
+    ];
+    Table::new("Waiting message", "", [row]).without_empty("tenant")
+}
+
+fn waiting_state(entry: &WaitingEntry) -> Cell {
+    Cell::text(match entry.state {
+        WaitingState::Due => "due",
+        WaitingState::Delayed => "delayed",
+        WaitingState::Scheduled => "scheduled",
+        WaitingState::Blocked => "blocked",
+        other => return Cell::debug(other),
+    })
+}
+
+pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
+    match entry.state {
+        WaitingState::Due if entry.failure.is_some() => {
+            "This message was tried before, and is due again. It waits while its consumer is busy, paused or not \
+             running, or has an open circuit breaker."
+        }
+        WaitingState::Due => {
+            "No process has taken this message yet. Check that its consumer is running, is not paused, has no open \
+             circuit breaker, and has a handler for its source and type."
+        }
+        WaitingState::Delayed => "This message is waiting for its next attempt.",
+        WaitingState::Scheduled => "This message is waiting for its `not_before` time.",
+        WaitingState::Blocked => {
+            "This message runs after the earlier messages of its ordering key. Resolve the first of them."
+        }
+        _ => "This message is waiting.",
+    }
+}
+
+pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
+    let rows = keys.iter().map(|key| {
+        let letter = key.dead_letter.as_ref();
+        [
+            ("head", Id(key.head.into())),
+            ("consumer", Cell::text(&key.consumer)),
+            ("tenant", key.tenant.as_ref().into()),
+            ("ordering key", Cell::text(&key.ordering_key)),
+            ("message id", Cell::text(&key.message_id)),
+            ("waiting", Number(key.waiting)),
+            (
+                "dead letter",
+                letter.map_or(Empty, |letter| Id(letter.id.into())),
+            ),
+            ("failure", letter.map(|letter| &letter.failure).into()),
+        ]
+    });
+    Table::new("Blocked ordering keys", "No keys are blocked.", rows).without_empty("tenant")
+}
+
+pub(super) fn stored(entries: &[StoredEntry]) -> Table {
+    let rows = entries.iter().map(|entry| {
+        [
+            ("received", Time(entry.received_at)),
+            ("consumer", Cell::text(&entry.consumer)),
+            ("tenant", entry.tenant.as_ref().into()),
+            ("message id", Cell::text(&entry.message_id)),
+            ("type", entry.message_type.as_ref().into()),
+        ]
+    });
+    Table::new("Processed stored messages", "No messages found.", rows).without_empty("tenant")
+}
+
+pub(super) fn outbox(entries: &[Unsent]) -> Table {
+    let rows = entries.iter().map(|Unsent { state, entry }| {
+        let state = match *state {
+            "dead" => State(state, false),
+            _ => Cell::text(*state),
+        };
+        [
+            ("id", Id(entry.id.into())),
+            ("state", state),
+            ("written", Time(entry.created_at)),
+            ("destination", Cell::text(&entry.destination)),
+            ("tenant", entry.tenant.as_ref().into()),
+            ("blocked key", entry.blocked_key.as_ref().into()),
+            ("attempts", Number(entry.attempts.into())),
+            ("failure", entry.failure.as_ref().into()),
+        ]
+    });
+    Table::new("Outbox", "No unsent messages.", rows).without_empty("tenant")
+}
