@@ -32,8 +32,11 @@ pub(crate) struct Happened {
     /// The sum of all processes' reports.
     pub(crate) tally: Tally,
     pub(crate) processed_through_pooler: u64,
-    /// What the operator, the neighbor and each broker did during the kills. A zero fails the run.
+    /// What the operator, the neighbor and each broker did during the kills. A zero fails the run, unless it is one of
+    /// the `late_actions`.
     pub(crate) during_kills: BTreeMap<String, u64>,
+    /// The kinds of action that had an effect only after the kills.
+    pub(crate) late_actions: usize,
     /// Purges that the operator completed during the kills.
     pub(crate) purges: usize,
     /// Messages whose dead letter the operator discarded.

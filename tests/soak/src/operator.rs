@@ -12,6 +12,7 @@ use inbox_runtime::admin::{
     Admin, AdminError, DeadLetterEntry, Filter, RecordKind, ReplayOutcome, WaitingState,
 };
 use inbox_runtime::schema::Tables;
+use inbox_runtime::testing::TimeLimit;
 use sqlx::pool::PoolOptions;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,6 +23,12 @@ use crate::pooler::Pooler;
 
 /// The operator's name in the audit log.
 pub(crate) const BY: &str = "soak";
+
+/// How the labels of the actions begin.
+pub(crate) const LABEL: &str = "operator: ";
+
+/// How long an action may have no effect once nothing is killed any more. The backlog may have to drain first.
+const CATCH_UP_LIMIT: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Clone, Copy)]
 enum Action {
@@ -83,6 +90,41 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         }
     }
 
+    /// Repeats each action that had no effect during the kills until it has one, and reports those that never do.
+    ///
+    /// On a busy machine, an action can lose every race for its message or for SQLite's lock. The caller therefore runs
+    /// the processes without kills or new messages meanwhile, so that the contention ends.
+    pub(crate) async fn catch_up(&self, mut rng: Rng) {
+        for (action, label) in self.ineffective() {
+            let mut time_limit = TimeLimit::new(CATCH_UP_LIMIT);
+            let changed = loop {
+                let changed = Box::pin(self.act(action, &mut rng)).await;
+                if matches!(changed, Ok(1..)) || !time_limit.has_time_left() {
+                    break changed;
+                }
+                tokio::time::sleep(Duration::from_millis(250)).await;
+            };
+            let mut counts = self.counts.now();
+            match changed {
+                Ok(1..) => counts.late_actions += 1,
+                last => counts.violations.push(format!(
+                    "`{label}` is 0, so the run proves nothing about it; its last result was {last:?}"
+                )),
+            }
+        }
+    }
+
+    /// Returns `true` if every action has had an effect during the kills.
+    pub(crate) fn has_done_everything(&self) -> bool {
+        self.ineffective().is_empty()
+    }
+
+    fn ineffective(&self) -> Vec<(Action, &'static str)> {
+        let counts = self.counts.now();
+        let actions = ACTIONS.into_iter();
+        Vec::from_iter(actions.filter(|(_, label)| counts.during_kills[*label] == 0))
+    }
+
     /// Purges until dropped. A purge takes a transaction for each consumer and table, which may outlast a short run.
     async fn keep_purging(&self) {
         loop {
@@ -103,7 +145,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
     ) {
         while !*end.borrow() {
             let start = Instant::now();
-            // Outages and races make actions fail. The verdict catches an action that never succeeds.
+            // Outages and races make actions fail. `catch_up` finds an action that never succeeds.
             let changed = Box::pin(self.act(action, &mut rng)).await.unwrap_or(0);
             self.counts.now().add_during_kills(label, changed);
             let rest = Duration::from_millis(rng.u64(..if changed == 0 { 600 } else { 4_000 }));

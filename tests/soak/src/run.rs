@@ -22,7 +22,7 @@ use crate::fleet::Fleet;
 use crate::message::{
     ACCOUNTS, Message, NEIGHBOR, PARCELS, PLACES, account, account_name, consumers,
 };
-use crate::operator::{BY, Operator};
+use crate::operator::{BY, LABEL, Operator};
 use crate::options::Options;
 use crate::pooler::Pooler;
 use crate::producer::Producer;
@@ -238,7 +238,20 @@ impl<Db: SoakDatabase> Run<Db> {
             over.send_replace(true);
         };
         let chained = chain.live_and_die(options.seed, end);
-        tokio::join!(messages, operating, processes, chained, striking).0
+        let (messages, ..) = tokio::join!(messages, operating, processes, chained, striking);
+        if !operator.has_done_everything() {
+            Box::pin(self.let_catch_up(&operator, Rng::with_seed(options.seed))).await;
+        }
+        messages
+    }
+
+    async fn let_catch_up(&self, operator: &Operator<'_, Db>, rng: Rng) {
+        let (over, end) = watch::channel(false);
+        let processes = join_all(Self::processes(&self.fleet).map(|fleet| fleet.live(end.clone())));
+        tokio::join!(processes, async {
+            operator.catch_up(rng).await;
+            over.send_replace(true);
+        });
     }
 
     /// Injects server faults until both the time and the kills in `options` are reached.
@@ -278,11 +291,14 @@ impl<Db: SoakDatabase> Run<Db> {
             idle().is_empty()
         })
         .await;
-        if !idle().is_empty() {
+        let mut missing = idle();
+        // The operator gets another turn after the kills.
+        missing.retain(|part| !part.starts_with(LABEL));
+        if !missing.is_empty() {
             let errors = Self::processes(&self.fleet).filter_map(|fleet| fleet.build_error());
             self.counts.now().violations.extend(errors);
         }
-        for part in idle() {
+        for part in missing {
             let violation = format!("`{part}` is 0, so the run proves nothing about it");
             self.counts.now().violations.push(violation);
         }

@@ -50,6 +50,9 @@ pub(crate) fn of(reports: &[Report]) -> String {
     count("operator: purges completed", &|of| {
         number(of.happened.purges)
     });
+    count("operator: kinds of action too late", &|of| {
+        number(of.happened.late_actions)
+    });
     for label in reports[0].happened.during_kills.keys() {
         count(label, &|of| {
             of.happened
