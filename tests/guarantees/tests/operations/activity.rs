@@ -54,7 +54,8 @@ on_each_database!(
 
 static BANK_RESPONDS: Notify = Notify::const_new();
 
-#[inbox_handler(consumer = "billing")]
+// On a busy machine, the default timeout could end the stuck call, and replace the error that the test waits for.
+#[inbox_handler(consumer = "billing", timeout = "5m")]
 async fn charge(
     order: OrderPlaced,
     steps: Steps<Postgres>,
