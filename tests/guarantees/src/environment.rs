@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 ///
 /// Panics if the variable is missing, so that a test without its server fails.
 #[must_use]
+#[cfg(any(feature = "servers", test))]
+#[cfg_attr(not(feature = "servers"), expect(unreachable_pub))]
 pub fn environment(name: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| {
         panic!("{name} is not set: run the tests with `tests/run`, which starts the servers")

@@ -4,14 +4,17 @@
 //! The helpers panic if an operation fails or a wait times out, which fails the test.
 //!
 //! Tests that need a server are built only with the feature `servers`. They read its address from the environment,
-//! which `tests/run` sets. If the server is missing, the test fails instead of being skipped.
+//! which `tests/run` sets. If the server is missing, the test fails instead of being skipped. Without that feature, the
+//! helpers that reach a server do not exist, so a plain `cargo test` that compiles cannot need one.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 pub mod alerts;
 #[cfg(feature = "servers")]
 pub mod child;
+#[cfg(feature = "servers")]
 pub mod citus;
+#[cfg(feature = "servers")]
 pub mod clock;
 pub mod dispatch;
 #[cfg(feature = "servers")]
@@ -22,6 +25,7 @@ pub mod kafka;
 pub mod nats;
 #[cfg(feature = "servers")]
 pub mod outage;
+#[cfg(feature = "servers")]
 pub mod proxy;
 #[cfg(feature = "servers")]
 pub mod rabbitmq;
@@ -29,6 +33,7 @@ pub mod rabbitmq;
 pub mod redis;
 #[cfg(feature = "servers")]
 pub mod replication;
+#[cfg(feature = "servers")]
 pub mod round_trips;
 pub mod script;
 #[cfg(feature = "servers")]
@@ -37,6 +42,7 @@ pub mod servers;
 pub mod settle_frames;
 #[cfg(feature = "servers")]
 pub mod sqs;
+#[cfg(feature = "servers")]
 pub mod tap;
 
 mod database;
@@ -47,10 +53,14 @@ mod orders;
 mod running;
 mod waiting;
 
+#[cfg(feature = "servers")]
+pub use database::mysql_pool;
 pub use database::{
-    DROP_INBOX_TABLES, Sandbox, TestDatabase, mysql_pool, sqlite_pool, with_placeholders, workers,
+    DROP_INBOX_TABLES, Sandbox, TestDatabase, sqlite_pool, with_placeholders, workers,
 };
-pub use environment::{environment, unique};
+#[cfg(feature = "servers")]
+pub use environment::environment;
+pub use environment::unique;
 pub use event_log::EventLog;
 pub use id_rules::accept_ids;
 pub use inbox_conformance::recorded;

@@ -11,7 +11,7 @@ use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::memory::{Effect, MemoryBroker};
 use inbox_runtime::monitor::Monitor;
 use inbox_runtime::{HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Tx};
-use sqlx::{AssertSqlSafe, Executor as _, MySql, Pool, Postgres, Row as _, Sqlite};
+use sqlx::{AssertSqlSafe, Executor as _, Pool, Row as _, Sqlite};
 
 use crate::dispatch::Serve as _;
 use crate::orders::order;
@@ -186,7 +186,8 @@ pub trait ScriptDatabase: InboxDatabase {
     ) -> impl Future<Output = Result<String, sqlx::Error>> + Send;
 }
 
-impl ScriptDatabase for Postgres {
+#[cfg(feature = "servers")]
+impl ScriptDatabase for sqlx::Postgres {
     async fn ask(tx: &mut Tx<Self>, sql: &str) -> Result<String, sqlx::Error> {
         let rows = tx.fetch_all(sqlx::raw_sql(AssertSqlSafe(sql))).await?;
         // A simple query returns every type as text.
@@ -199,7 +200,8 @@ impl ScriptDatabase for Postgres {
     }
 }
 
-impl ScriptDatabase for MySql {
+#[cfg(feature = "servers")]
+impl ScriptDatabase for sqlx::MySql {
     async fn ask(tx: &mut Tx<Self>, sql: &str) -> Result<String, sqlx::Error> {
         let rows = tx.fetch_all(sqlx::raw_sql(AssertSqlSafe(sql))).await?;
         // A simple query returns every type as text.

@@ -13,7 +13,7 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions, MySqlRow};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, MySql, Pool, Row as _};
 
 use super::operations::{TestDatabase, bill_order};
-use super::sandbox::{LEDGER, Sandbox, TemporaryFolder};
+use super::sandbox::{Cleanup, LEDGER, Sandbox};
 use crate::environment::{environment, unique};
 use crate::orders::OrderPlaced;
 use crate::waiting::{LIMIT, eventually};
@@ -42,7 +42,7 @@ impl Sandbox<MySql> {
             pool,
             url,
             broker: MemoryBroker::new(),
-            folder: TemporaryFolder(None),
+            cleanup: Cleanup::default(),
         }
     }
 

@@ -6,17 +6,22 @@ use async_trait::async_trait;
 use inbox_runtime::Tx;
 use inbox_runtime::brokers::memory::MemoryBroker;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres, Row as _};
+use sqlx::{
+    AssertSqlSafe, ConnectOptions as _, Executor as _, PgConnection, Pool, Postgres, Row as _,
+};
 
 use super::operations::{TestDatabase, bill_order};
-use super::sandbox::{LEDGER, Sandbox, TemporaryFolder};
+use super::sandbox::{Cleanup, LEDGER, Sandbox};
+use super::template;
 use crate::citus::{self, Layout};
 use crate::environment::{environment, unique};
 use crate::orders::OrderPlaced;
 use crate::waiting::eventually;
 
 impl Sandbox<Postgres> {
-    /// Creates an empty database, given the server's URLs for the administrator and for the application.
+    /// Creates and migrates a database, given the server's URLs for the administrator and for the application.
+    ///
+    /// Use it on a test's own server, and to test migrations. [`TestDatabase::fresh`] copies a template instead.
     pub async fn on_server(admin: &str, app: &str, connections: u32) -> Self {
         let app: PgConnectOptions = app.parse().expect("invalid application URL");
         let name = unique("t");
@@ -43,7 +48,27 @@ impl Sandbox<Postgres> {
         sandbox
     }
 
+    async fn from_template(connections: u32) -> Self {
+        let admin = environment("POSTGRES_ADMIN_URL");
+        let app: PgConnectOptions = environment("POSTGRES_URL")
+            .parse()
+            .expect("invalid POSTGRES_URL");
+        let name = template::copy(&admin, &app).await;
+        let mut sandbox = Self::connect(app.database(&name), connections).await;
+        sandbox.cleanup = Cleanup::new(move || template::drop_database(&admin, &name));
+        // Idempotency keys and outgoing ids must differ between installations.
+        let own_namespace = "UPDATE inbox_namespace SET namespace = gen_random_uuid()::text";
+        sandbox.run(own_namespace).await;
+        sandbox
+    }
+
     async fn with_ledger(options: PgConnectOptions, connections: u32) -> Self {
+        let sandbox = Self::connect(options, connections).await;
+        sandbox.run(&ledger_sql()).await;
+        sandbox
+    }
+
+    async fn connect(options: PgConnectOptions, connections: u32) -> Self {
         let url = options.to_url_lossy().to_string();
         let pool = PgPoolOptions::new()
             .max_connections(connections)
@@ -51,14 +76,11 @@ impl Sandbox<Postgres> {
             .connect_with(options)
             .await
             .expect("no connection to the test database");
-        let ledger = "CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
-                      account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
-        Postgres::run(&pool, &format!("{ledger}{LEDGER}")).await;
         Self {
             pool,
             url,
             broker: MemoryBroker::new(),
-            folder: TemporaryFolder(None),
+            cleanup: Cleanup::default(),
         }
     }
 
@@ -83,6 +105,12 @@ impl Sandbox<Postgres> {
     }
 }
 
+pub(super) fn ledger_sql() -> String {
+    let ledger = "CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
+                  account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
+    format!("{ledger}{LEDGER}")
+}
+
 async fn administer_each_node(sql: &str) {
     let nodes = match Layout::from_environment() {
         Some(_) => citus::admin_urls(),
@@ -93,9 +121,13 @@ async fn administer_each_node(sql: &str) {
     }
 }
 
-async fn administer(admin: &str, sql: &str) {
+pub(super) async fn connect(admin: &str) -> PgConnection {
     let admin: PgConnectOptions = admin.parse().expect("the administrator's address");
-    let mut conn = admin.connect().await.expect("PostgreSQL did not respond");
+    admin.connect().await.expect("PostgreSQL did not respond")
+}
+
+async fn administer(admin: &str, sql: &str) {
+    let mut conn = connect(admin).await;
     conn.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
         .await
         .unwrap_or_else(|error| panic!("{sql}: {error}"));
@@ -127,11 +159,7 @@ impl TestDatabase for Postgres {
             }
             return sandbox;
         }
-        let (admin, app) = (
-            environment("POSTGRES_ADMIN_URL"),
-            environment("POSTGRES_URL"),
-        );
-        Sandbox::on_server(&admin, &app, connections).await
+        Sandbox::from_template(connections).await
     }
 
     async fn bill(tx: &mut Tx<Self>, order: &OrderPlaced, id: &str) -> Result<(), sqlx::Error> {

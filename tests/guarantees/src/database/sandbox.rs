@@ -1,6 +1,6 @@
 //! The fixture that all tests share.
 
-use std::path::PathBuf;
+use std::fmt;
 use std::time::Duration;
 
 use inbox_runtime::adapter::{Capabilities, Disposition};
@@ -28,18 +28,30 @@ pub struct Sandbox<Db: TestDatabase> {
     pub url: String,
     /// The broker. The sandbox's methods use its queue `orders`.
     pub broker: MemoryBroker,
-    pub(super) folder: TemporaryFolder,
+    pub(super) cleanup: Cleanup,
 }
 
-/// SQLite's directory, which is deleted on drop. Other databases are deleted together with their server.
-#[derive(Debug)]
-pub(super) struct TemporaryFolder(pub(super) Option<PathBuf>);
+/// Deletes a sandbox's database when it is dropped. A database without one is deleted together with its server.
+#[derive(Default)]
+pub(super) struct Cleanup(Option<Box<dyn FnOnce() + Send + Sync>>);
 
-impl Drop for TemporaryFolder {
+impl Cleanup {
+    pub(super) fn new(delete: impl FnOnce() + Send + Sync + 'static) -> Self {
+        Self(Some(Box::new(delete)))
+    }
+}
+
+impl Drop for Cleanup {
     fn drop(&mut self) {
-        if let Some(folder) = &self.0 {
-            let _ = std::fs::remove_dir_all(folder);
+        if let Some(delete) = self.0.take() {
+            delete();
         }
+    }
+}
+
+impl fmt::Debug for Cleanup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cleanup").finish_non_exhaustive()
     }
 }
 
@@ -129,7 +141,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
             url: pool.connect_options().to_url_lossy().into(),
             pool,
             broker: MemoryBroker::new(),
-            folder: TemporaryFolder(None),
+            cleanup: Cleanup::default(),
         }
     }
 
@@ -182,7 +194,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
 
     /// Keeps the database after the test, for debugging.
     pub fn keep(&mut self) {
-        self.folder.0 = None;
+        self.cleanup.0 = None;
     }
 }
 

@@ -10,7 +10,7 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, Sq
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Sqlite};
 
 use super::operations::{TestDatabase, bill_order};
-use super::sandbox::{LEDGER, Sandbox, TemporaryFolder};
+use super::sandbox::{Cleanup, LEDGER, Sandbox};
 use crate::environment::unique;
 use crate::orders::OrderPlaced;
 
@@ -28,7 +28,7 @@ impl Sandbox<Sqlite> {
             pool,
             url: file.display().to_string(),
             broker: MemoryBroker::new(),
-            folder: TemporaryFolder(Some(around)),
+            cleanup: Cleanup::new(move || drop(std::fs::remove_dir_all(around))),
         }
     }
 }

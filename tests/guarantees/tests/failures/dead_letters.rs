@@ -509,6 +509,7 @@ trait Copying {
     fn with_the_count_of_a_failure() -> String;
 }
 
+#[cfg(feature = "servers")]
 impl Copying for sqlx::Postgres {
     fn with_the_count_of_a_failure() -> String {
         format!(
@@ -518,6 +519,7 @@ impl Copying for sqlx::Postgres {
     }
 }
 
+#[cfg(feature = "servers")]
 impl Copying for sqlx::MySql {
     fn with_the_count_of_a_failure() -> String {
         format!("CREATE TRIGGER copy BEFORE INSERT ON inbox_attempts FOR EACH ROW BEGIN {COPY} END")

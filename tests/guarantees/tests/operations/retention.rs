@@ -13,7 +13,9 @@ use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::config::{BuildError, PurgePolicy, Retention};
 use inbox_runtime::{HandlerError, Inbox, MessageId, SourceConfig, Tx, inbox_handler};
-use sqlx::{MySql, Pool, Postgres, Sqlite};
+#[cfg(feature = "servers")]
+use sqlx::{MySql, Postgres};
+use sqlx::{Pool, Sqlite};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
@@ -60,6 +62,7 @@ trait Aging: TestDatabase {
     fn is_purging(pool: &Pool<Self>) -> impl Future<Output = bool> + Send;
 }
 
+#[cfg(feature = "servers")]
 impl Aging for Postgres {
     const MANY: usize = 20_000;
     const PAUSE: Duration = Duration::from_millis(5);
@@ -98,6 +101,7 @@ impl Aging for Postgres {
     }
 }
 
+#[cfg(feature = "servers")]
 impl Aging for MySql {
     const MANY: usize = 5_000;
     const PAUSE: Duration = Duration::from_millis(5);

@@ -41,7 +41,8 @@ async fn listening_is_rejected_on_mysql_and_sqlite_and_behind_a_pooler() {
     assert_refused(fleet.inbox(STORED).listen_notify(), &words).await;
     let fleet = Fleet::<Sqlite>::new().await;
     assert_refused(fleet.inbox(STORED).listen_notify(), &words).await;
-    let inbox = behind_pgbouncer(&Fleet::new().await);
+    let fleet = Fleet::new().await;
+    let inbox = behind_pgbouncer(&fleet);
     assert_refused(inbox.listen_notify(), &["listen_notify", "pooler"]).await;
 }
 
