@@ -2,7 +2,8 @@
 // files. `guide-links.md` defines the same labels as Rust paths, and comes first because the first definition wins.
 #![doc = include_str!("../docs/guide-links.md")]
 #![doc = include_str!("../docs/guide/README.md")]
-// The examples need these features. Without them, the examples are shown but not tested.
+// The examples need these features. Without them, the examples are shown but not tested. Test them with
+// `--workspace`, which also enables sqlx's macros.
 #![cfg(any(
     not(doctest),
     all(

@@ -26,8 +26,8 @@
 //!
 //! # Feature flags
 //!
-//! Only `postgres` is enabled by default. Enable the same databases as for `inbox-runtime`: the dashboard is then
-//! compiled once, in this crate, instead of with every build of your application.
+//! Only `postgres` is enabled by default. For another database, set `default-features = false` and enable its feature.
+//! The dashboard is compiled here for each enabled database, instead of with every build of your application.
 //!
 //! | Feature | Enables |
 //! |---|---|

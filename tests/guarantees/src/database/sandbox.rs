@@ -43,7 +43,8 @@ impl Cleanup {
 
 impl Drop for Cleanup {
     fn drop(&mut self) {
-        if let Some(delete) = self.0.take() {
+        // A failed test leaves its database for debugging.
+        if let Some(delete) = self.0.take().filter(|_| !std::thread::panicking()) {
             delete();
         }
     }

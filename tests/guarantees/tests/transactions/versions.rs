@@ -1,4 +1,4 @@
-//! Behavior that needs special handling on some server versions. `tests/run --all` runs these on several versions.
+//! Behavior that needs special handling on some server versions. `tests/run --matrix` runs these on several.
 
 use std::time::Duration;
 
