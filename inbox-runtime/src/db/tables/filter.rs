@@ -297,6 +297,10 @@ impl Filter {
     /// # }
     /// ```
     #[must_use]
+    #[allow(
+        clippy::wrong_self_convention,
+        reason = "`as of` is SQL's term, not a conversion"
+    )]
     pub const fn as_of(mut self, time: SystemTime) -> Self {
         self.as_of = Some(time);
         self
