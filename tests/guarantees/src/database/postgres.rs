@@ -6,13 +6,11 @@ use async_trait::async_trait;
 use inbox_runtime::Tx;
 use inbox_runtime::brokers::memory::MemoryBroker;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
-use sqlx::{
-    AssertSqlSafe, ConnectOptions as _, Executor as _, PgConnection, Pool, Postgres, Row as _,
-};
+use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, Pool, Postgres, Row as _};
 
 use super::operations::{TestDatabase, bill_order};
-use super::sandbox::{Cleanup, LEDGER, Sandbox};
-use super::template;
+use super::sandbox::{Cleanup, Sandbox};
+use super::template::{self, administer, ledger_sql};
 use crate::citus::{self, Layout};
 use crate::environment::{environment, unique};
 use crate::orders::OrderPlaced;
@@ -105,12 +103,6 @@ impl Sandbox<Postgres> {
     }
 }
 
-pub(super) fn ledger_sql() -> String {
-    let ledger = "CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
-                  account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
-    format!("{ledger}{LEDGER}")
-}
-
 async fn administer_each_node(sql: &str) {
     let nodes = match Layout::from_environment() {
         Some(_) => citus::admin_urls(),
@@ -119,18 +111,6 @@ async fn administer_each_node(sql: &str) {
     for node in nodes {
         administer(&node, sql).await;
     }
-}
-
-pub(super) async fn connect(admin: &str) -> PgConnection {
-    let admin: PgConnectOptions = admin.parse().expect("the administrator's address");
-    admin.connect().await.expect("PostgreSQL did not respond")
-}
-
-async fn administer(admin: &str, sql: &str) {
-    let mut conn = connect(admin).await;
-    conn.execute(sqlx::raw_sql(AssertSqlSafe(sql)))
-        .await
-        .unwrap_or_else(|error| panic!("{sql}: {error}"));
 }
 
 /// Lists leftover session state: the previous statement's lock, the inbox's prepared statements, and settings.

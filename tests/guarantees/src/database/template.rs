@@ -7,7 +7,7 @@ use inbox_runtime::schema::{Tables, migration_sql};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Postgres};
 
-use super::postgres::{connect, ledger_sql};
+use super::sandbox::LEDGER;
 use crate::environment::unique;
 
 /// How long a test waits for the drop of its database. The server finishes a slower one alone.
@@ -79,6 +79,22 @@ async fn exists(conn: &mut PgConnection, name: &str) -> bool {
     let find = format!("SELECT FROM pg_database WHERE datname = '{name}'");
     let found = conn.fetch_optional(AssertSqlSafe(find)).await;
     found.expect("no list of databases").is_some()
+}
+
+pub(super) fn ledger_sql() -> String {
+    let ledger = "CREATE TABLE ledger (id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
+                  account TEXT NOT NULL, amount BIGINT NOT NULL, msg_id TEXT NOT NULL);";
+    format!("{ledger}{LEDGER}")
+}
+
+/// Runs SQL on a new connection to the administrator's URL.
+pub(super) async fn administer(admin: &str, sql: &str) {
+    run(&mut connect(admin).await, sql).await;
+}
+
+async fn connect(admin: &str) -> PgConnection {
+    let conn = PgConnection::connect(admin).await;
+    conn.expect("PostgreSQL did not respond")
 }
 
 async fn run(conn: &mut PgConnection, sql: &str) {
