@@ -23,6 +23,7 @@ use crate::db::{
     Begin, Claim, ClaimKey, ClaimOutcome, Claims, FailureText, HistoryLookup, InboxDatabase, Owner,
     RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
 };
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Alerts};
 use crate::task::spawn;
 use crate::wording::list;
@@ -272,7 +273,11 @@ impl<Db: InboxDatabase> Barrier<Db> {
         self.session_config.record_primary(current);
         let is_former = |server: &&Server| ![current, Server::NONE].contains(server);
         if let Some(former) = servers.iter().find(is_former) {
-            tracing::warn!("the database has restarted or failed over; reconnecting");
+            log_limited!(
+                warn,
+                (),
+                "the database has restarted or failed over; reconnecting"
+            );
             self.session_config.record_former_primary(*former);
             for _ in 0..self.pool.num_idle() {
                 drop(self.pool.try_acquire().map(ConnectionGuard::new));

@@ -134,6 +134,7 @@ mod db;
 mod dispatch;
 pub mod guide;
 mod inbox;
+mod log_limit;
 mod maintenance;
 mod observe;
 pub mod outbox;

@@ -10,6 +10,7 @@ use super::route::Route;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Subject};
 use crate::process::Retry;
 
@@ -74,7 +75,9 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             Some(Err(error)) => {
                 cx.monitor.database().record_down(&error);
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(
+                log_limited!(
+                    warn,
+                    (),
                     error,
                     "the consumer records cannot be read; the message will be retried"
                 );

@@ -12,6 +12,7 @@ use crate::backoff;
 use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received, ReportRows, StatisticsRows};
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Subject};
 
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -25,7 +26,9 @@ const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 /// Asks a source for its gap, and logs a warning if it cannot check.
 pub(super) async fn find(name: &str, source: &dyn Source) -> Option<Gap> {
     ask(source.gap()).await.unwrap_or_else(|error| {
-        tracing::warn!(
+        log_limited!(
+            warn,
+            name,
             source = name,
             error = &error as &dyn std::error::Error,
             "not checked: whether the source has missed messages"
@@ -76,7 +79,9 @@ pub(super) async fn report<Db: InboxDatabase>(
     };
     match cx.unless_stopped(checking).await {
         Some(Ok(true)) => raise_alert(&cx, &route.source, &gap).await,
-        Some(Err(error)) => tracing::warn!(
+        Some(Err(error)) => log_limited!(
+            warn,
+            &route.source,
             source = route.source,
             error = &error as &dyn std::error::Error,
             "checking for missed messages failed"
@@ -135,7 +140,7 @@ async fn raise_alert<Db: InboxDatabase>(cx: &Context<Db>, source: &str, gap: &Ga
         match with_timeout(STATEMENT_LIMIT, "recording a gap", recording).await {
             Ok(false) => return,
             Ok(true) => break,
-            Err(error) => tracing::warn!(%error, detail, "an alert cannot be recorded"),
+            Err(error) => log_limited!(warn, source, %error, detail, "an alert cannot be recorded"),
         }
         if cx.sleep(backoff::reconnect(tries)).await.is_none() {
             break;

@@ -20,6 +20,7 @@ use super::dispatcher::Dispatcher;
 use super::job::{Job, Status};
 use super::route::Route;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase, Session};
+use crate::log_limit::log_limited;
 use crate::observe::Event;
 use crate::process::{
     Action, Blocked, Cause, Connection, Finished, Group, Invalid, MayStart, NoLookahead, Options,
@@ -100,7 +101,9 @@ impl<Db: InboxDatabase> Recovery<Db> for Refusal {
             Action::CountAttempt { retry_after, .. } => {
                 let message = group.first_message();
                 message.counters.count_failure(retry_after);
-                tracing::warn!(
+                log_limited!(
+                    warn,
+                    (message.source, failure.pattern()),
                     source = message.source,
                     failure = failure.as_str(),
                     "the handler failed"
@@ -162,7 +165,9 @@ pub(super) fn refuse_invalid<Db: InboxDatabase>(
     let problem = match (job.receipt.peer, invalid) {
         (Peer::Sender, Invalid::NoId(problem)) => {
             // A client reads its reply, but a webhook sender may not, so log the problem.
-            tracing::warn!(
+            log_limited!(
+                warn,
+                &job.route.source,
                 source = job.route.source,
                 problem = explanation.as_str(),
                 "a message was rejected"

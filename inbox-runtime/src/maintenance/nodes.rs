@@ -11,6 +11,7 @@ use sqlx::Pool;
 use crate::connection::{read, with_timeout};
 use crate::context::Context;
 use crate::db::InboxDatabase;
+use crate::log_limit::log_limited;
 use crate::observe::AlertKind;
 
 /// The time between probes in a process that writes no reports.
@@ -41,7 +42,9 @@ pub(crate) async fn watch<Db: InboxDatabase>(cx: Arc<Context<Db>>) {
             match outage(&cx.pool, statements).await {
                 Ok(detail) => cx.monitor.alerts().set(AlertKind::DatabaseNodeDown, detail),
                 // This says nothing about the nodes, so the alert stays as it is.
-                Err(error) => tracing::warn!(%error, "the database's nodes were not checked"),
+                Err(error) => {
+                    log_limited!(warn, (), %error, "the database's nodes were not checked")
+                }
             }
         }
     };

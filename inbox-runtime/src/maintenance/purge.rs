@@ -12,6 +12,7 @@ use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged, read_expiries};
+use crate::log_limit::log_limited;
 use crate::settings::PurgePolicy;
 use crate::task::timeout;
 
@@ -131,7 +132,9 @@ impl<Db: InboxDatabase> Purge<Db> {
                 Err(Ended::Failed(error)) => {
                     tries += 1;
                     let wait = backoff::misconfigured(tries);
-                    tracing::warn!(
+                    log_limited!(
+                        warn,
+                        (),
                         error = &error as &dyn std::error::Error,
                         tries,
                         ?wait,

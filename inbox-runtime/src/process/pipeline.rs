@@ -19,6 +19,7 @@ use super::stages::{after_steps, claim, commit, fence, handle, skip, starts};
 use super::steps::run_steps;
 use crate::backoff;
 use crate::db::{InboxDatabase, Session};
+use crate::log_limit::log_limited;
 use crate::observe::record_error;
 
 /// Runs one transaction. This is the only way for a message to become "processed".
@@ -98,7 +99,11 @@ pub(crate) async fn process<Db: InboxDatabase>(
         .catch_unwind()
         .await;
     let outcome = outcome.unwrap_or_else(|_| {
-        tracing::error!("the delivery path panicked; the messages will be retried");
+        log_limited!(
+            error,
+            (),
+            "the delivery path panicked; the messages will be retried"
+        );
         conn.claimed_ahead = None;
         lookahead.cancel();
         let tries = group.members[0].message.history.uncounted_tries;

@@ -10,6 +10,7 @@ use super::failure::{Class, Failure, classify};
 use crate::backoff;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received};
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Subject};
 use crate::settings::Format;
 
@@ -70,7 +71,9 @@ impl TransformError {
             return None;
         };
         // An outage affects every message, so only the alert is logged as an error.
-        tracing::warn!(
+        log_limited!(
+            warn,
+            source,
             source,
             error = why,
             "the transform failed; the message will be retried"

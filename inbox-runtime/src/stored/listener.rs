@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::backoff;
 use crate::db::{InboxDatabase, Notification};
 use crate::dispatch::Dispatcher;
+use crate::log_limit::log_limited;
 use crate::task::timeout;
 
 /// A connection that only listens does not notice that the network has dropped it, so it is replaced this often.
@@ -35,7 +36,9 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
             .await
         {
             failures = failures.saturating_add(1);
-            tracing::warn!(
+            log_limited!(
+                warn,
+                (),
                 failures,
                 error = lost.err().map(tracing::field::display),
                 "notifications cannot be received; relying on polling while reconnecting"

@@ -10,6 +10,7 @@ use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::db::{FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
 use crate::dispatch::{Dispatcher, Route};
+use crate::log_limit::log_limited;
 
 /// The shortest pause between two polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -60,7 +61,9 @@ impl<Db: InboxDatabase> Poller<Db> {
                 Err(error) => {
                     failures = failures.saturating_add(1);
                     dispatcher.cx.monitor.database().record_down(&error);
-                    tracing::warn!(
+                    log_limited!(
+                        warn,
+                        (),
                         failures,
                         error = &error as &dyn std::error::Error,
                         "polling the database for waiting messages failed; trying again"

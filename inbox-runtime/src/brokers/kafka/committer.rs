@@ -12,6 +12,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::member::Member;
 use super::state::WindowId;
 use super::window::{Checkpoint, Window};
+use crate::log_limit::log_limited;
 
 /// The minimum time between the commits of a busy member.
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -122,7 +123,9 @@ impl Committer {
     /// The checkpoints stay uncommitted, so they are sent again unless their partitions are revoked first.
     fn on_failure(&mut self, error: &KafkaError) {
         if error.rdkafka_error_code() == Some(Code::OffsetMetadataTooLarge) {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                (),
                 "the brokers reject the metadata of committed offsets, so the records in flight during a crash cannot \
                  be identified: raise the brokers' `offset.metadata.max.bytes` to at least 64"
             );
@@ -135,7 +138,7 @@ impl Committer {
             Some(Code::RebalanceInProgress | Code::IllegalGeneration | Code::UnknownMemberId) => {
                 tracing::debug!(%error, "the group is rebalancing; retrying the offset commit")
             }
-            _ => tracing::warn!(%error, "an offset commit failed; retrying"),
+            _ => log_limited!(warn, error.to_string(), %error, "an offset commit failed; retrying"),
         }
     }
 

@@ -12,6 +12,7 @@ use rdkafka::types::RDKafkaRespErr;
 
 use super::token::Token;
 use crate::brokers::common::lock;
+use crate::log_limit::log_limited;
 
 pub(super) type Client = BaseConsumer<Context>;
 
@@ -81,12 +82,12 @@ impl ClientContext for Context {
         }
         match level {
             Notice | Info | Debug => tracing::debug!(facility, "librdkafka: {line}"),
-            _ => tracing::warn!(facility, "librdkafka: {line}"),
+            _ => log_limited!(warn, facility, facility, "librdkafka: {line}"),
         }
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        tracing::warn!(%error, reason, "Kafka");
+        log_limited!(warn, error.to_string(), %error, reason, "Kafka");
         let code = error.rdkafka_error_code();
         let is_refused = matches!(
             code,
@@ -135,6 +136,6 @@ pub(super) fn unassign(client: &Client, partitions: &TopicPartitionList) {
         _ => client.unassign(),
     };
     if let Err(error) = done {
-        tracing::warn!(%error, "cannot unassign the partitions");
+        log_limited!(warn, (), %error, "cannot unassign the partitions");
     }
 }

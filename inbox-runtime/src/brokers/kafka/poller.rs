@@ -15,6 +15,7 @@ use super::gap;
 use super::member::{Member, Options};
 use super::state::{Shared, WindowId};
 use super::window::{Checkpoint, Inherited, Window};
+use crate::log_limit::log_limited;
 
 /// For reading the committed offsets of new partitions. Without them, extra records count as redelivered.
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -203,7 +204,9 @@ impl Poller {
         state.close_windows(ids);
         drop(state);
         if is_in_flight || !is_committed {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                (),
                 waited = ?self.member.options.revoke_timeout,
                 "releasing partitions with unfinished or uncommitted messages; the new owner will receive them again"
             );

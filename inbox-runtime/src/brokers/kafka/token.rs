@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::message::timestamp;
 use crate::brokers::endpoint::{Credentials, Endpoint, Locator};
+use crate::log_limit::log_limited;
 
 /// How often a token without an expiry time is refreshed.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
@@ -63,7 +64,9 @@ async fn refresh(
                     latest.send_replace(token);
                 }
             }
-            Err(error) => tracing::warn!(
+            Err(error) => log_limited!(
+                warn,
+                (),
                 error = &error as &dyn std::error::Error,
                 "cannot refresh the Kafka token; using the previous one until it expires"
             ),

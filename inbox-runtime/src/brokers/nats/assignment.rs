@@ -21,6 +21,7 @@ use super::message::{self, Delivered};
 use super::unreadable::{self, Unreadable};
 use crate::brokers::common::next_token;
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
+use crate::log_limit::log_limited;
 
 /// How long a pull request stays open on the server.
 const REQUEST_EXPIRES: Duration = Duration::from_secs(30);
@@ -229,7 +230,12 @@ impl Consumer {
                 }
                 (None, Some(status)) => expired(status, &message)?,
                 (None, None) => {
-                    tracing::warn!(subject = %message.subject, "ignoring a message that is not a JetStream delivery");
+                    log_limited!(
+                        warn,
+                        (),
+                        subject = %message.subject,
+                        "ignoring a message that is not a JetStream delivery"
+                    );
                     0
                 }
             };
@@ -259,7 +265,9 @@ impl Consumer {
     fn delivery(&self, message: Message, delivered: Delivered) -> Delivery {
         let max_deliver = self.info.max_deliver();
         if max_deliver.is_some_and(|limit| delivered.times >= limit) {
-            tracing::error!(
+            log_limited!(
+                error,
+                &self.id.name,
                 stream = %self.id.stream,
                 consumer = %self.id.name,
                 sequence = delivered.sequence,

@@ -17,6 +17,7 @@ use super::broker::RabbitMq;
 use super::message;
 use super::publisher::RabbitMqPublisher;
 use crate::brokers::common::lock;
+use crate::log_limit::log_limited;
 
 /// Marks a copy, and holds the routing key of its original.
 const ROUTING_KEY: &str = "x-inbox-routing-key";
@@ -58,7 +59,9 @@ impl Renewal {
                 .publish_raw(&self.destination, copy(&delivery), &delivery.data);
         if let Err(error) = publishing.await {
             *lock(&self.failed_at) = Some(Instant::now());
-            tracing::error!(
+            log_limited!(
+                error,
+                (),
                 limit = self.limit,
                 error = &error as &dyn std::error::Error,
                 "RabbitMQ may soon drop a message at its delivery limit, and publishing a fresh copy failed: grant the \

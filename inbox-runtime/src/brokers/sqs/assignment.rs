@@ -17,6 +17,7 @@ use super::queue::{Queue, RESPONSE_TIMEOUT};
 use super::receipts::{EntryResults, Receipt, with_retries};
 use crate::brokers::common::next_token;
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
+use crate::log_limit::log_limited;
 
 /// Acks wait while this many deletes are unconfirmed.
 const MAX_DELETES: u32 = 200;
@@ -216,7 +217,14 @@ impl Consumer {
             tracing::debug!(queue, messages = stale.len(), %error, "receipts have expired");
         }
         if let Some(error) = failed.first() {
-            tracing::warn!(queue, messages = failed.len(), %error, "messages were not {action}; expect duplicates");
+            log_limited!(
+                warn,
+                queue,
+                queue,
+                messages = failed.len(),
+                %error,
+                "messages were not {action}; expect duplicates"
+            );
         }
     }
 }

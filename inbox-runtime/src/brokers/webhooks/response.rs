@@ -10,6 +10,7 @@ use inbox_core::adapter::{Disposition, Peer, Reply};
 use inbox_core::extract::UnreadablePayload;
 
 use super::scheme::SignatureError;
+use crate::log_limit::log_limited;
 
 /// The reason for rejecting a request, sent as `application/problem+json` (RFC 9457).
 pub(super) struct Rejection {
@@ -118,7 +119,7 @@ fn to_http(stored: &inbox_core::handler::Response) -> Response {
         Ok(response) => response,
         Err(_) => {
             let detail = "the request was processed, but the status or a header of its response is not valid HTTP";
-            tracing::error!(?stored, "{detail}");
+            log_limited!(error, (), ?stored, "{detail}");
             Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
         }
     }

@@ -1,7 +1,6 @@
 //! Handles one request, and enforces the time and memory limits.
 
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
@@ -11,21 +10,19 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::assignment::Requests;
 use super::message;
 use super::response::{self, Rejection};
 use super::settings::{Access, Settings};
-use crate::brokers::common::lock;
+use crate::log_limit::log_limited;
 
 /// Bodies up to this size need no reservation, so attackers who fill the buffer cannot block ordinary requests.
 const SMALL_BODY: usize = 64 << 10;
 
 /// The minimum size charged for a waiting request, which limits their number.
 const MIN_WEIGHT: usize = 16 << 10;
-
-const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(super) fn router<S: Clone + Send + Sync + 'static>(
     settings: &Settings,
@@ -40,7 +37,6 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>(
         requests,
         arriving: room(),
         waiting: room(),
-        warnings: Mutex::default(),
     });
     let handler = move |request| async move {
         let response = route.receive(request).await;
@@ -56,8 +52,6 @@ struct Route {
     arriving: Semaphore,
     /// The byte budget for requests that wait to be settled.
     waiting: Semaphore,
-    /// The statuses that were recently logged as warnings.
-    warnings: Mutex<Vec<(StatusCode, Instant)>>,
 }
 
 impl Route {
@@ -125,22 +119,15 @@ impl Route {
             rejection.status.as_u16(),
             &rejection.detail,
         );
-        if self.should_log(rejection.status) {
-            tracing::warn!(path, status, why, "rejected a request");
-        } else {
-            tracing::debug!(path, status, why, "rejected a request");
-        }
+        log_limited!(
+            warn,
+            (path, status),
+            path,
+            status,
+            why,
+            "rejected a request"
+        );
         rejection.into_response()
-    }
-
-    fn should_log(&self, status: StatusCode) -> bool {
-        let mut warnings = lock(&self.warnings);
-        warnings.retain(|(_, at)| at.elapsed() < WARNING_INTERVAL);
-        let should_log = warnings.iter().all(|(other, _)| *other != status);
-        if should_log {
-            warnings.push((status, Instant::now()));
-        }
-        should_log
     }
 }
 

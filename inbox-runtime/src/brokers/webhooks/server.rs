@@ -21,6 +21,7 @@ use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 
 use super::timer::{HEAD_TIMEOUT, HeadTimer};
+use crate::log_limit::log_limited;
 
 const MAX_CONNECTIONS: usize = 4096;
 const MAX_HEAD_BYTES: usize = 64 << 10;
@@ -197,7 +198,7 @@ async fn accept(
                 ) => {}
             // The usual cause is too many open files.
             Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection; retrying");
+                log_limited!(warn, (), %error, "failed to accept a connection; retrying");
                 sleep(ROOM_TIMEOUT).await;
                 return None;
             }

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use super::alert::{Alert, AlertKind, Subject};
+use crate::log_limit::log_limited;
 
 /// How long a fault's alert lasts. A persistent fault recurs within this time.
 const FAULT_LIFETIME: Duration = Duration::from_mins(1);
@@ -80,7 +81,12 @@ impl Alerts {
 
     /// Logs a fault that an operator must fix, and raises its alert.
     pub(crate) fn report_fault(&self, kind: AlertKind, what: &str, error: &str) {
-        tracing::error!(error, "{what}; the message will be retried");
+        log_limited!(
+            error,
+            (self.key(kind), what),
+            error,
+            "{what}; the message will be retried"
+        );
         self.raise_fault(kind, format!("{what}: {error}"));
     }
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::dead_letter;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase};
+use crate::log_limit::log_limited;
 use crate::observe::ALERT_AFTER;
 use crate::process::attempts::FailedAttempt;
 use crate::process::connection::Connection;
@@ -36,7 +37,9 @@ pub(super) async fn count<Db: InboxDatabase>(
     message.history.has_open_start = false;
 
     handler.counters.count_failure(retry_after);
-    tracing::warn!(
+    log_limited!(
+        warn,
+        (handler.spec.name, failure.pattern()),
         consumer = %handler.consumer,
         message_id = %member.id,
         tenant = member.id.tenant(),

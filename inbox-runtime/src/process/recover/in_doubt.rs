@@ -5,6 +5,7 @@
 use super::dead_letter;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase, Session};
+use crate::log_limit::log_limited;
 use crate::process::connection::Connection;
 use crate::process::group::Group;
 use crate::process::outcome::{Finished, Outcome, Retry};
@@ -18,7 +19,9 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
     error: &sqlx::Error,
 ) -> Outcome {
-    tracing::warn!(
+    log_limited!(
+        warn,
+        (),
         error = FailureText::of_error(error).as_str(),
         "the outcome of COMMIT is unknown; looking up the claim"
     );

@@ -5,6 +5,7 @@
 use inbox_core::handler::Response;
 
 use crate::db::InboxDatabase;
+use crate::log_limit::log_limited;
 use crate::process::connection::Connection;
 use crate::process::failure::Failure;
 use crate::process::group::Group;
@@ -41,7 +42,9 @@ pub(super) async fn load<Db: InboxDatabase>(
     .await?;
     conn.keep(session);
     let Some(stored) = stored else {
-        tracing::error!(
+        log_limited!(
+            error,
+            (),
             "the claim has no stored response; either another source made it, or its handler ran its own COMMIT"
         );
         return Err(Retry::REFUSED);

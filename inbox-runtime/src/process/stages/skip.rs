@@ -6,6 +6,7 @@ use super::response;
 use crate::connection::{STATEMENT_LIMIT, with_timeout_unboxed};
 use crate::context::Context;
 use crate::db::{ClaimKey, ExistingClaim, InboxDatabase, Session};
+use crate::log_limit::log_limited;
 use crate::process::connection::Connection;
 use crate::process::failure::Abort;
 use crate::process::group::{Group, GroupClaims, Lookahead};
@@ -75,7 +76,9 @@ fn compare<Db: InboxDatabase>(
     {
         let key = member.key(group.handler);
         let Some(ExistingClaim::Claim { payload_hash, age }) = existing.next() else {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                key.consumer,
                 consumer = key.consumer,
                 message_id = member.id.as_str(),
                 tenant = member.id.tenant(),

@@ -284,7 +284,7 @@ async fn a_rejected_request_writes_nothing_and_logs_no_secret() {
     let warnings = log
         .lines()
         .filter(|line| line.contains("WARN") && line.contains("status=401"));
-    assert_eq!(warnings.count(), 1, "{log}");
+    assert_eq!(warnings.count(), 2, "{log}");
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use sha2::{Digest as _, Sha256};
 use super::letter::DeadLetter;
 use super::reason::DeadLetterReason;
 use crate::db::driver::dialect::Hex;
+use crate::db::values::failure_text::FailureText;
 
 /// Precedes the names of a message's headers and fields in an error. They vary, so they are not part of its pattern.
 pub(crate) const INVENTORY: &str = ". The message has: ";
@@ -48,6 +49,13 @@ pub(in crate::db) fn id(letter: &DeadLetter<'_>) -> String {
     let (consumer, reason) = (letter.consumer.unwrap_or_default(), letter.reason);
     let text = format!("{consumer}\0{reason}\0{}", pattern(letter.text.as_str()));
     Hex(&Sha256::digest(text)[..6]).to_string()
+}
+
+impl FailureText {
+    /// Returns the part that is the same for all messages that fail in this way.
+    pub(crate) fn pattern(&self) -> String {
+        pattern(self.as_str())
+    }
 }
 
 /// Replaces the variable words of an error. Quoted words stay, because they often name a constraint, field or type.
