@@ -3,6 +3,7 @@
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 
@@ -183,6 +184,22 @@ pub trait Source: Send + Sync + 'static {
     /// Implementations must be cancel safe. Dropping the future must not lose a gap.
     async fn skipped(&self) -> Vec<Gap> {
         std::future::pending().await
+    }
+
+    /// Checks whether [`open`](Self::open) would choose its own start, at a message from before `cutoff`.
+    ///
+    /// That happens if the broker keeps acked messages, and has no position for this source. The result names what is
+    /// missing, and the broker's commands that set a position. The inbox then raises an alert and keeps the source
+    /// closed, because the claims of such messages may have been purged. A position that exists is always accepted.
+    ///
+    /// Defaults to `None`, which is right for a queue. This method must not create a position.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the check could not run. The source stays closed until it can.
+    async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
+        let _ = cutoff;
+        Ok(None)
     }
 
     /// Reads the broker's settings, such as its retention, without changing them.

@@ -65,11 +65,21 @@ pub(super) struct Skipped {
 }
 
 impl Skipped {
-    pub(super) fn add(&self, gap: Gap) {
-        let mut gaps = lock(&self.gaps);
-        gaps.retain(|earlier| earlier.reader != gap.reader);
-        gaps.push(gap);
-        self.added.notify_one();
+    pub(super) fn add_all(&self, found: impl IntoIterator<Item = Gap>) {
+        for gap in found {
+            let mut gaps = lock(&self.gaps);
+            gaps.retain(|earlier| earlier.reader != gap.reader);
+            gaps.push(gap);
+            self.added.notify_one();
+        }
+    }
+
+    /// Returns the first gap, which is all that `Source::gap` can return, and passes on the others.
+    pub(super) fn all_but_first(&self, found: impl IntoIterator<Item = Gap>) -> Option<Gap> {
+        let mut found = found.into_iter();
+        let first = found.next();
+        self.add_all(found);
+        first
     }
 
     pub(super) async fn take(&self) -> Vec<Gap> {
@@ -78,7 +88,7 @@ impl Skipped {
     }
 }
 
-/// Keeps a connection between the calls of `Source::queue_depth`.
+/// Keeps a connection between periodic calls, such as those of `Source::queue_depth`.
 ///
 /// A call takes the connection, and puts it back only on success. One that fails or is canceled therefore closes it.
 pub(super) struct IdleConnection<C>(Mutex<Option<C>>);

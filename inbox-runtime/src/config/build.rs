@@ -228,6 +228,7 @@ fn source_checks<Db: InboxDatabase>(
         handlers,
         stored,
         retention: config.settings.retention.processed,
+        wants_whole_history: source.wants_whole_history,
         payload_limit: inspection.map(|inspection| PayloadLimit {
             database: Db::NAME,
             bytes: inspection.max_payload.0,

@@ -20,6 +20,7 @@ use super::route::Route;
 use super::source_checks::SourceChecks;
 use crate::backoff;
 use crate::db::{InboxDatabase, Received};
+use crate::log_limit::log_limited;
 use crate::observe::SourceTracker;
 use crate::task::{spawn, timeout};
 
@@ -68,7 +69,9 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 }
             };
             self.tracker.health.record_down(&error);
-            tracing::warn!(
+            log_limited!(
+                warn,
+                (&self.route.source, what),
                 source = %self.route.source,
                 system = self.route.system,
                 failures = tries,
@@ -101,6 +104,9 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             if !problems.is_empty() {
                 return Err(SourceError::new(problems.join("; ")));
             }
+            self.checks
+                .check_start(&dispatcher.cx, &*self.source)
+                .await?;
             // Reading would move past the gap.
             let gap = gap::find(&self.route.source, &*self.source).await;
             let assignment = self.source.open(self.checks.limits.prefetch).await?;

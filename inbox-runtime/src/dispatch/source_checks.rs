@@ -1,10 +1,12 @@
 //! Checks a broker's settings, so that no message is lost or processed twice.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__internal::HandlerSpec;
-use inbox_core::adapter::{BrokerInfo, Capabilities, ConsumerLimits, SourceError};
+use inbox_core::adapter::{BrokerInfo, Capabilities, ConsumerLimits, Source, SourceError};
 
+use crate::context::Context;
+use crate::db::InboxDatabase;
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
 use crate::task::timeout;
 use crate::wording::{format_duration, place};
@@ -22,6 +24,7 @@ pub(crate) struct SourceChecks {
     /// The stored handlers that listen to the source.
     pub(crate) stored: Vec<HandlerSpec>,
     pub(crate) retention: Duration,
+    pub(crate) wants_whole_history: bool,
     /// The largest payload that the database stores, once that is known.
     pub(crate) payload_limit: Option<PayloadLimit>,
     /// The warnings of the last check.
@@ -58,6 +61,48 @@ impl SourceChecks {
         problems.extend(self.check_retention(info));
         problems.extend(self.check_payload_limit(&info.capabilities));
         problems
+    }
+
+    /// Fails if the source would choose a start that reruns messages whose claims may be gone.
+    pub(super) async fn check_start<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        source: &dyn Source,
+    ) -> Result<(), SourceError> {
+        if self.detects_late_messages() {
+            return Ok(());
+        }
+        let cutoff = SystemTime::now().checked_sub(self.retention);
+        let cutoff = cutoff.unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH);
+        let Some(missing) = source.old_history(cutoff).await? else {
+            return Ok(());
+        };
+        let records = cx.consumer_records().await.map_err(|error| {
+            SourceError::with_source("the consumer records cannot be read", error)
+        })?;
+        let has_purged = records.iter().any(|record| {
+            record.watermark.is_some() && self.specs().any(|spec| spec.consumer == record.name)
+        });
+        let option = match (has_purged, self.wants_whole_history) {
+            (false, true) => return Ok(()),
+            (false, false) => "; a new service can instead call `SourceConfig::whole_history`",
+            (true, true) => "; `whole_history` no longer applies, because claims have been purged",
+            (true, false) => "",
+        };
+        Err(SourceError::new(format!(
+            "it stays closed, because it would start at a message that is older than the retention of {}, and could \
+             process it twice: {missing}{option}",
+            format_duration(self.retention)
+        )))
+    }
+
+    fn specs(&self) -> impl Iterator<Item = &HandlerSpec> {
+        self.handlers.iter().chain(&self.stored)
+    }
+
+    /// Returns `true` if a message that has outlived its claim is dead-lettered as late.
+    fn detects_late_messages(&self) -> bool {
+        self.specs().all(|spec| spec.created_at.is_some())
     }
 
     /// Stored messages run in the order in which they arrive.
@@ -103,8 +148,7 @@ impl SourceChecks {
 
     /// Claims must outlive the last redelivery of their message, unless its creation time shows that it is late.
     fn check_retention(&self, info: &BrokerInfo) -> Option<String> {
-        let mut handlers = self.handlers.iter().chain(&self.stored);
-        if handlers.all(|spec| spec.created_at.is_some()) {
+        if self.detects_late_messages() {
             return None;
         }
         if let (Some(why), None) = (&info.unknown_window, self.limits.redelivery_window) {
@@ -200,6 +244,7 @@ mod tests {
             handlers: vec![HandlerSpec::new("billing", "app::handler")],
             stored: Vec::new(),
             retention,
+            wants_whole_history: false,
             warned: Vec::new(),
             payload_limit: None,
         }

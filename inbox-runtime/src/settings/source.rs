@@ -43,6 +43,7 @@ pub struct SourceConfig {
     /// Overrides the builder's place. `Some(None)` means that the source has no tenants.
     pub(crate) tenant: Option<Option<Place>>,
     pub(crate) redelivery_window: Option<Duration>,
+    pub(crate) wants_whole_history: bool,
 }
 
 impl SourceConfig {
@@ -78,6 +79,7 @@ impl SourceConfig {
             scope: None,
             tenant: None,
             redelivery_window: None,
+            wants_whole_history: false,
         }
     }
 
@@ -224,6 +226,26 @@ impl SourceConfig {
     /// ```
     pub const fn redelivery_window(mut self, window: Duration) -> Self {
         self.redelivery_window = Some(window);
+        self
+    }
+
+    /// Lets a new service start at the oldest message of a Kafka topic or a stream, however old that is.
+    ///
+    /// By default, a source without a position at the broker stays closed, with an alert, if its first message is older
+    /// than the [retention](crate::InboxBuilder::retention). That message may have been processed, and its claim
+    /// purged.
+    ///
+    /// The option has no effect once the purge has removed claims of one of the source's consumers, so it can stay in
+    /// the code. Do not use it for a ported service, whose earlier messages have no claims.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.whole_history();
+    /// ```
+    pub const fn whole_history(mut self) -> Self {
+        self.wants_whole_history = true;
         self
     }
 

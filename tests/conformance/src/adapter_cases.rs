@@ -1,7 +1,7 @@
 //! Cases that drive the adapter directly, without an inbox.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
 use inbox_runtime::adapter::{Disposition, QueueDepth, SettleToken, Source as _};
@@ -575,6 +575,29 @@ pub(crate) async fn overtaken<R: Rig>() -> Checked {
         received < 96,
         "a gap after {received} of 96 messages"
     );
+    Ok(())
+}
+
+pub(crate) async fn history<R: Rig>() -> Checked {
+    const HOUR: Duration = Duration::from_hours(1);
+    let queue = Queue::<R>::new(Setup::Shared).await?;
+    let (source, now) = (queue.rig.source(), SystemTime::now());
+    let is_old_at = async |cutoff| source.old_history(cutoff).await.map(|it| it.is_some());
+    queue.rig.remove_position().await?;
+    ensure!(
+        !is_old_at(now + HOUR).await?,
+        "an empty log has old history"
+    );
+    queue.rig.publish(&orders(["m-1", "m-2"])).await?;
+    ensure!(!is_old_at(now - HOUR).await?, "a new message counts as old");
+    // The second check shows that the first has not created a position.
+    for _ in 0..2 {
+        ensure!(is_old_at(now + HOUR).await?, "old history was not reported");
+    }
+    let mut opened = queue.open_source(&source, 2).await?;
+    let taken = opened.take(2).await?;
+    opened.settle_all(taken, Disposition::Ack).await?;
+    ensure!(!is_old_at(now + HOUR).await?, "a position was not accepted");
     Ok(())
 }
 

@@ -58,10 +58,18 @@ macro_rules! __conformance_cases {
                      waits.";
                 Missed messages_deleted_unread_raise_one_alert_until_it_is_cleared
                     "Messages that the broker deleted unread raise one alert, and a new loss raises it again.";
+                MissedPending messages_deleted_while_pending_raise_the_alert
+                    "Messages that the broker deleted after a delivery, but before an ack, raise the alert.";
+                History a_source_without_a_position_reports_old_history
+                    "A source reports old messages at which it would start, but only while it has no position.";
             }
             slow {
                 Overtaken a_slow_reader_reports_a_gap_only_if_it_missed_messages
                     "A source reports the messages that are deleted ahead of an assignment, but none that it read.";
+                MissedIdle messages_deleted_ahead_of_an_idle_consumer_raise_the_alert
+                    "A burst that the broker deletes before a waiting consumer has read it raises the alert.";
+                MissedPaused messages_deleted_during_a_pause_raise_the_alert_before_it_ends
+                    "Messages that the broker deletes during a pause raise the alert then, and not again afterward.";
                 Lease leases_of_unsettled_deliveries_are_extended
                     "The adapter extends the leases of unsettled deliveries until their assignment is dropped.";
                 SuddenEnd a_message_takes_effect_once_despite_a_sudden_end_at_each_fail_point

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use inbox_runtime::Envelope;
 use inbox_runtime::adapter::Peer;
 use inbox_runtime::admin::Admin;
-use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{BoxError, Envelope};
 
 use crate::ensure::{Checked, ensure, ensure_eq};
 use crate::fixture::Fixture;
@@ -257,36 +256,6 @@ pub(crate) async fn paused<R: Rig>() -> Checked {
     app.until_each_acked(&record, &ids).await?;
     app.stop(running).await?;
     app.ensure_billed_once(ids).await
-}
-
-pub(crate) async fn missed<R: Rig>() -> Checked {
-    let app = Fixture::<R>::new(Setup::Shared).await?;
-    let start = || Running::start(inbox(&app.ledger.pool, app.queue.rig.source(), &app.probe));
-    app.publish(["m-1"]).await?;
-    let running = start().await?;
-    app.until_billed(1).await?;
-    app.stop(running).await?;
-    let admin = Admin::open(app.ledger.pool.clone(), &Tables::default()).await?;
-    let alerts = async || {
-        let mut alerts = admin.status().await?.alerts;
-        alerts.retain(|alert| alert.kind == AlertKind::MessagesMissed);
-        Ok::<_, BoxError>(alerts)
-    };
-    for n in [2, 3] {
-        ensure_eq!(alerts().await?.len(), 0, "alerts before the loss");
-        app.publish([format!("lost-{n}"), format!("m-{n}")]).await?;
-        app.queue.rig.trim().await?;
-        let running = start().await?;
-        app.until_billed(n).await?;
-        let raised = async || Ok(!alerts().await?.is_empty());
-        app.queue.eventually("the alert", raised).await?;
-        app.stop(running).await?;
-        let alerts = alerts().await?;
-        ensure_eq!(alerts.len(), 1, "alerts after the shutdown");
-        let source = alerts[0].subject.source.as_deref().unwrap_or_default();
-        admin.clear_missed(source, "conformance").await?;
-    }
-    app.ensure_billed_once(["m-1", "m-2", "m-3"]).await
 }
 
 pub(crate) async fn two_inboxes<R: Rig>() -> Checked {

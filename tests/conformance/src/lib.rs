@@ -200,6 +200,7 @@
 mod catalog;
 mod ensure;
 mod fixture;
+mod gap_cases;
 mod handlers;
 mod impaired;
 mod ledger;

@@ -8,10 +8,11 @@ use std::time::Instant;
 use async_trait::async_trait;
 use inbox_runtime::Place;
 use inbox_runtime::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Gap,
     QueueDepth, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
 };
 use inbox_runtime::testing::FailPoint;
+use std::time::SystemTime;
 
 /// An event of a [`Recorded`] source.
 #[derive(Debug, Clone)]
@@ -216,6 +217,18 @@ impl<S: Source> Source for Recorded<S> {
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
         let broker_info = self.source.inspect(limits).await;
         broker_info.inspect_err(|_| self.record.add(Event::Opened(false)))
+    }
+
+    async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
+        self.source.old_history(cutoff).await
+    }
+
+    async fn gap(&self) -> Result<Option<Gap>, SourceError> {
+        self.source.gap().await
+    }
+
+    async fn skipped(&self) -> Vec<Gap> {
+        self.source.skipped().await
     }
 
     async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {

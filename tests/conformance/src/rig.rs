@@ -68,6 +68,17 @@ pub trait Rig: Sized + Send + Sync + 'static {
         undeclared(Ability::Trim)
     }
 
+    /// Publishes messages and [trims](Self::trim) them, in one step if the broker can do that.
+    async fn publish_and_trim(&self, messages: &[Envelope]) -> Result<(), BoxError> {
+        self.publish(messages).await?;
+        self.trim().await
+    }
+
+    /// Deletes the group or consumer that [`fresh`](Self::fresh) created, if any. Required for [`Ability::History`].
+    async fn remove_position(&self) -> Result<(), BoxError> {
+        undeclared(Ability::History)
+    }
+
     /// Closes the sources' connections from the outside, for example on the server or in a proxy.
     ///
     /// The sources must be able to reconnect. Required for [`Ability::Cut`].
@@ -125,6 +136,10 @@ pub enum Ability {
     Count,
     /// Deleting unread messages with [`Rig::trim`], on a broker whose positions then prove the loss.
     Trim,
+    /// Deleting delivered messages with [`Rig::trim`], on a broker that then still shows that they were not acked.
+    TrimPending,
+    /// Keeping acked messages for a source that has no position yet, with [`Rig::remove_position`].
+    History,
     /// Breaking connections, with [`Rig::cut`].
     Cut,
     /// Stopping and restarting the broker, with [`Rig::stop`] and [`Rig::start`].

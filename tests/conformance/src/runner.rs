@@ -9,7 +9,7 @@ use crate::catalog::Case;
 use crate::ensure::Checked;
 use crate::process::{self, new_runtime};
 use crate::rig::{Ability, Rig, Setup};
-use crate::{adapter_cases, crash_cases, inbox_cases};
+use crate::{adapter_cases, crash_cases, gap_cases, inbox_cases};
 
 impl Case {
     /// Returns the reason why this case does not apply, or `None` if it does.
@@ -17,7 +17,11 @@ impl Case {
         let needed = match self {
             Self::Lease | Self::Window => Some(Ability::ShortWindow),
             Self::Killed | Self::Processes | Self::FourProcesses => Some(Ability::Processes),
-            Self::Missed | Self::Overtaken => Some(Ability::Trim),
+            Self::Missed | Self::MissedIdle | Self::MissedPaused | Self::Overtaken => {
+                Some(Ability::Trim)
+            }
+            Self::MissedPending => Some(Ability::TrimPending),
+            Self::History => Some(Ability::History),
             Self::Cut => Some(Ability::Cut),
             Self::Restart => Some(Ability::Restart),
             Self::Crash => Some(Ability::Crash),
@@ -78,7 +82,11 @@ impl Case {
             Self::Crash => crash_cases::broker_ends::<R>(false).await,
             Self::FanOut => inbox_cases::fan_out::<R>().await,
             Self::OddIds => inbox_cases::odd_ids::<R>().await,
-            Self::Missed => inbox_cases::missed::<R>().await,
+            Self::Missed => gap_cases::stopped::<R>().await,
+            Self::MissedIdle => gap_cases::idle::<R>().await,
+            Self::MissedPaused => gap_cases::paused::<R>().await,
+            Self::MissedPending => gap_cases::pending::<R>().await,
+            Self::History => adapter_cases::history::<R>().await,
             Self::Overtaken => adapter_cases::overtaken::<R>().await,
             Self::Paused => inbox_cases::paused::<R>().await,
             Self::TwoInboxes => inbox_cases::two_inboxes::<R>().await,

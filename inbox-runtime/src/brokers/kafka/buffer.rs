@@ -14,6 +14,8 @@ const BUDGET: usize = 32 << 20;
 
 pub(super) struct Record {
     pub(super) offset: i64,
+    /// In milliseconds since 1970.
+    pub(super) timestamp: Option<i64>,
     /// `None` for a record that is skipped.
     pub(super) envelope: Option<Envelope>,
 }
@@ -47,8 +49,8 @@ impl Buffer {
         Some(record)
     }
 
-    pub(super) fn next_offset(&self) -> Option<i64> {
-        self.records.front().map(|record| record.offset)
+    pub(super) fn peek(&self) -> Option<&Record> {
+        self.records.front()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -85,6 +87,7 @@ mod tests {
                 while !buffer.is_full(total, partitions) {
                     let envelope = Some(envelope.clone());
                     buffer.push(Record {
+                        timestamp: None,
                         offset: 0,
                         envelope,
                     });

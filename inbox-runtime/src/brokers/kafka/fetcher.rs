@@ -18,6 +18,7 @@ use super::member::{Member, Options, is_unreadable};
 use super::message;
 use super::state::WindowId;
 use super::window::{Inherited, Window};
+use crate::log_limit::log_limited;
 
 /// How often the client's read positions are checked.
 const POSITION_INTERVAL: Duration = Duration::from_millis(250);
@@ -81,7 +82,12 @@ impl Fetcher {
         if !is_unreadable(&error) {
             member.on_error(&error);
         } else if self.unreadable.is_none() {
-            tracing::warn!(%error, "Kafka records cannot be read; delivering those that were already fetched");
+            log_limited!(
+                warn,
+                error.to_string(),
+                %error,
+                "Kafka records cannot be read; delivering those that were already fetched"
+            );
             self.unreadable = Some(error);
         }
     }
@@ -181,10 +187,20 @@ impl Fetcher {
 impl Partition {
     /// Returns the next record, if it may start.
     fn next(&mut self, member: &Member) -> Option<Record> {
-        let offset = self.buffer.next_offset()?;
+        let &Record {
+            offset, timestamp, ..
+        } = self.buffer.peek()?;
         let mut state = member.shared.lock();
         let window = state.windows.get_mut(&self.window)?;
-        if window.is_past(offset) {
+        if window.is_chosen_start(offset) && member.options.is_too_old(timestamp) {
+            drop(state);
+            member.shared.lose(format!(
+                "the Kafka partition `{}/{}` has no valid offset, and starts with a record that is older than the \
+                 retention; set the group's offset",
+                self.topic, self.number
+            ));
+            None
+        } else if window.is_past(offset) {
             // The topic was recreated or its log truncated, so the old offsets now refer to different records.
             let from = window.first_open().map_or(offset, |open| open.min(offset));
             tracing::warn!(
@@ -245,6 +261,7 @@ fn copy(record: &BorrowedMessage<'_>, options: &Options) -> Record {
     let is_skipped = options.skips_null_bodies && record.payload().is_none();
     Record {
         offset: record.offset(),
+        timestamp: record.timestamp().to_millis(),
         envelope: (!is_skipped).then(|| message::envelope(record, options.ordered_by)),
     }
 }

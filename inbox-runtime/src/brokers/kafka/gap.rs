@@ -1,16 +1,19 @@
 //! Finds records that were deleted unread: the group's position is below the start of the partition's log.
 //!
-//! Only the partition's owner can tell, because the committed offset trails the records that it has fetched.
+//! While a partition has an owner, only that member can tell, because the committed offset trails the records that it
+//! has fetched.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use inbox_core::adapter::Gap;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::KafkaResult;
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::member::Member;
 use crate::brokers::common::deleted_unread;
+use crate::log_limit::log_limited;
 
 /// Two requests must fit into the smallest `max.poll.interval.ms`.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,7 +24,7 @@ pub(super) fn check(member: &Member) {
     if was_reset.swap(false, Ordering::Relaxed)
         && let Err(error) = compare_positions(member)
     {
-        tracing::error!(%error, "a Kafka offset was reset, and checking for missed messages failed");
+        log_limited!(error, (), %error, "a Kafka offset was reset, and checking for missed messages failed");
     }
 }
 
@@ -44,14 +47,24 @@ fn compare_positions(member: &Member) -> KafkaResult<()> {
         // A new group has neither offset, and has missed nothing.
         if let Some(next) = offset(&fetched).max(offset(&committed))
             && let Offset::Offset(start) = entry.offset()
-            && next < start
         {
-            let reader =
-                format!("the group `{group}` of the Kafka partition `{topic}/{partition}`");
-            options
-                .skipped
-                .add(deleted_unread(reader, start - next, start));
+            let gap = deleted(group, topic, partition, next, start);
+            options.skipped.add_all(gap);
         }
     }
     Ok(())
+}
+
+/// Returns the gap between the offset that a group would read `next` and the `start` of the log, if there is one.
+pub(super) fn deleted(
+    group: &str,
+    topic: &str,
+    partition: i32,
+    next: i64,
+    start: i64,
+) -> Option<Gap> {
+    (next < start).then(|| {
+        let reader = format!("the group `{group}` of the Kafka partition `{topic}/{partition}`");
+        deleted_unread(reader, start - next, start)
+    })
 }

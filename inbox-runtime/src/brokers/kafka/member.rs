@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::adapter::SourceError;
 use rdkafka::config::ClientConfig;
@@ -13,10 +13,11 @@ use rdkafka::metadata::MetadataPartition;
 
 use super::broker::{brokers, connect_error, consumer};
 use super::context::Client;
-use super::message::OrderedBy;
+use super::message::{OrderedBy, timestamp};
 use super::state::Shared;
 use super::token::Token;
 use crate::brokers::common::{Skipped, lock};
+use crate::log_limit::log_limited;
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,6 +33,17 @@ pub(super) struct Options {
     pub(super) session_timeout: Duration,
     pub(super) fencing: Fencing,
     pub(super) skipped: Skipped,
+    /// The age of the oldest record at which a partition may start without an offset.
+    pub(super) max_start_age: Option<Duration>,
+}
+
+impl Options {
+    pub(super) fn is_too_old(&self, record_timestamp: Option<i64>) -> bool {
+        let cutoff = self
+            .max_start_age
+            .and_then(|age| SystemTime::now().checked_sub(age));
+        record_timestamp.is_some() && record_timestamp < cutoff.and_then(timestamp)
+    }
 }
 
 /// Keeps a source out of its group for a while after another member took its `group.instance.id`.
@@ -85,7 +97,7 @@ impl Member {
             KafkaError::PartitionEOF(_) => return,
             KafkaError::MessageConsumptionFatal(code) => (*code, true),
             KafkaError::MessageConsumption(code) => (*code, false),
-            _ => return tracing::warn!(%error, "Kafka"),
+            _ => return log_limited!(warn, error.to_string(), %error, "Kafka"),
         };
         // The event for a fatal error does not always carry the actual code.
         let fatal = self.client.client().fatal_error();
@@ -126,7 +138,7 @@ impl Member {
                 "a record is too large to be fetched: raise `receive.message.max.bytes`"
             }
             _ if is_fatal => "the client cannot recover",
-            _ => return tracing::warn!(%error, "Kafka"),
+            _ => return log_limited!(warn, error.to_string(), %error, "Kafka"),
         };
         self.shared.lose(format!(
             "lost the Kafka topics {:?} ({code}): {remedy}",

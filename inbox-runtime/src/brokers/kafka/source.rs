@@ -2,23 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use inbox_core::Place;
 use inbox_core::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Purpose, QueueDepth, Reservation,
     Source, SourceError,
 };
+use inbox_core::{BoxError, Place};
 use rdkafka::config::ClientConfig;
 
 use super::broker::{Kafka, Settings, config_error, is_on};
-use super::lag::LagReader;
 use super::member::{Fencing, Options};
 use super::message::{ID, OrderedBy};
+use super::observer::{Group, Observer};
 use super::topic::Topics;
 use super::{assignment, topic};
-use crate::brokers::common::{IdleConnection, Skipped, identifies_by_key, sole_reader};
+use crate::brokers::common::{IdleConnection, Skipped, identifies_by_key, lock, sole_reader};
 
 const MAX_TOPIC_BYTES: usize = 249;
 
@@ -50,6 +51,9 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// Records can finish out of order, so the source commits a partition's offset only up to the first unfinished record.
 /// It reads at most 10,000 records ahead of that one (or the prefetch, if that is larger), and then the partition
 /// waits. Each time the source is opened, it joins the group as a new member.
+///
+/// A partition without an offset is read from its start. If its first record is older than the inbox's retention, the
+/// source [stays closed](crate::guide::retention#where-a-source-starts) until somebody sets the offset.
 ///
 /// # Messages
 ///
@@ -137,7 +141,9 @@ pub struct KafkaSource {
     max_payload: Option<u64>,
     fencing: Fencing,
     skipped: Skipped,
-    depth_connection: IdleConnection<LagReader>,
+    /// Set if the last check found no old history. A topic can be replaced later, so the assignment keeps checking.
+    max_start_age: Arc<Mutex<Option<Duration>>>,
+    observer: IdleConnection<Observer>,
 }
 
 impl Kafka {
@@ -172,7 +178,8 @@ impl Kafka {
             max_payload: None,
             fencing: Fencing::default(),
             skipped: Skipped::default(),
-            depth_connection: IdleConnection::new(),
+            max_start_age: Arc::default(),
+            observer: IdleConnection::new(),
         }
     }
 }
@@ -210,6 +217,7 @@ impl KafkaSource {
         // This is now a different member than the source it was cloned from.
         self.fencing = Fencing::default();
         self.skipped = Skipped::default();
+        self.max_start_age = Arc::default();
         self
     }
 
@@ -312,6 +320,20 @@ impl KafkaSource {
 
     fn poll_interval(&self) -> Duration {
         self.milliseconds("max.poll.interval.ms", 300_000)
+    }
+
+    async fn observe<T: Send + 'static>(
+        &self,
+        reading: impl FnOnce(&Group) -> Result<T, BoxError> + Send + 'static,
+    ) -> Result<T, SourceError> {
+        let starting = async {
+            let (config, token) = self.cluster.locate(self.config()).await?;
+            Observer::start(config, token, self.topics.iter().cloned().collect())
+        };
+        let observer = self.observer.take_or(starting).await?;
+        let result = observer.read(reading).await?;
+        self.observer.put(observer);
+        Ok(result)
     }
 
     /// Settings that would lose or needlessly repeat records.
@@ -489,15 +511,21 @@ impl Source for KafkaSource {
         self.skipped.take().await
     }
 
+    async fn gap(&self) -> Result<Option<Gap>, SourceError> {
+        let gaps = self.observe(Group::gaps).await?;
+        Ok(self.skipped.all_but_first(gaps))
+    }
+
+    async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
+        let history = self.observe(move |group| group.old_history(cutoff)).await?;
+        *lock(&self.max_start_age) = cutoff.elapsed().ok().filter(|_| history.is_none());
+        Ok(history)
+    }
+
     async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {
-        let starting = async {
-            let (config, token) = self.cluster.locate(self.config()).await?;
-            LagReader::start(config, token, self.topics.iter().cloned().collect())
-        };
-        let reader = self.depth_connection.take_or(starting).await?;
-        let lag = reader.read().await?;
-        self.depth_connection.put(reader);
-        Ok(QueueDepth::Unacknowledged(lag))
+        self.observe(Group::lag)
+            .await
+            .map(QueueDepth::Unacknowledged)
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
@@ -508,6 +536,7 @@ impl Source for KafkaSource {
             config,
             token,
             skipped: self.skipped.clone(),
+            max_start_age: *lock(&self.max_start_age),
             topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,

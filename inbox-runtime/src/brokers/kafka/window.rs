@@ -125,6 +125,16 @@ impl Window {
         self.cursor.is_some_and(|cursor| offset < cursor)
     }
 
+    /// Whether the client has chosen to start at a fetched record, because no offset led to it.
+    pub(super) fn is_chosen_start(&self, offset: i64) -> bool {
+        let lacks_offset = match self.inherited {
+            Inherited::Nothing => true,
+            Inherited::Checkpoint(checkpoint) => offset < checkpoint.offset,
+            Inherited::Unknown => false,
+        };
+        self.is_past(offset) || self.first.is_none() && lacks_offset
+    }
+
     /// The first record that was delivered and is not done.
     pub(super) fn first_open(&self) -> Option<i64> {
         self.records.front().map(|(offset, _)| *offset)

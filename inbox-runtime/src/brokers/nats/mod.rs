@@ -6,6 +6,7 @@ mod connection;
 mod consumer;
 mod declaration;
 mod gap;
+mod history;
 mod message;
 mod publisher;
 mod source;

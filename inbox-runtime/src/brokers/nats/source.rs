@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::Place;
@@ -18,7 +18,7 @@ use super::connection::{ApiError, Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
 use super::declaration::ConsumerDeclaration;
 use super::gap::Positions;
-use super::{assignment, message};
+use super::{assignment, history, message};
 use crate::brokers::common::{IdleConnection, deleted_unread, lock, sole_reader};
 
 const MAX_DELAY: Duration = Duration::from_secs(60);
@@ -150,7 +150,9 @@ impl Nats {
 impl JetStreamSource {
     /// Creates the consumer when the source opens, if it does not exist yet.
     ///
-    /// By default, the consumer must already exist. The source never creates the stream.
+    /// By default, the consumer must already exist. The source never creates the stream. If the new consumer's first
+    /// message is older than the inbox's retention, the source
+    /// [stays closed](crate::guide::retention#where-a-source-starts) instead.
     ///
     /// # Examples
     ///
@@ -284,6 +286,28 @@ impl JetStreamSource {
         Ok(info.created(consumer["created"].clone()))
     }
 
+    async fn find_gap(&self, connection: &Connection) -> Result<Option<Gap>, SourceError> {
+        let id = &self.consumer;
+        let failed =
+            |error| SourceError::new(format!("cannot read the position of the {id} ({error})"));
+        // The stream comes first, so that a message that is delivered and removed in between is not a loss.
+        let verb = format!("STREAM.INFO.{}", id.stream);
+        let stream = match connection.request(&verb, None).await {
+            // `inspect` reports this as not checked.
+            Err(ApiError::Denied(_)) => return Ok(None),
+            response => response.map_err(failed)?,
+        };
+        let consumer = match connection.consumer_info(id).await {
+            Err(error) if error.is(ApiError::NO_CONSUMER) => return Ok(None),
+            response => response.map_err(failed)?,
+        };
+        Ok(Positions::of(&stream, &consumer).and_then(|now| {
+            let earlier = lock(&self.positions).replace(now.clone());
+            let count = now.missed(earlier.as_ref())?;
+            Some(deleted_unread(format!("the {id}"), count, now.removed))
+        }))
+    }
+
     fn missing(&self) -> SourceError {
         SourceError::new(format!(
             "there is no {}; create it, correct its name, or let the source create it with \
@@ -374,26 +398,22 @@ impl Source for JetStreamSource {
     }
 
     async fn gap(&self) -> Result<Option<Gap>, SourceError> {
-        let id = &self.consumer;
         let connection = self.broker.connect_from(0, CHECK_LIMIT).await?;
-        let failed =
-            |error| SourceError::new(format!("cannot read the position of the {id} ({error})"));
-        // The stream comes first, so that a message that is delivered and removed in between is not a loss.
-        let verb = format!("STREAM.INFO.{}", id.stream);
-        let stream = match connection.request(&verb, None).await {
-            // `inspect` reports this as not checked.
-            Err(ApiError::Denied(_)) => return Ok(None),
-            response => response.map_err(failed)?,
+        self.find_gap(&connection).await
+    }
+
+    async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
+        let (id, Some(declaration)) = (&self.consumer, &self.declaration) else {
+            return Ok(None);
         };
-        let consumer = match connection.consumer_info(id).await {
-            Err(error) if error.is(ApiError::NO_CONSUMER) => return Ok(None),
-            response => response.map_err(failed)?,
-        };
-        Ok(Positions::of(&stream, &consumer).and_then(|now| {
-            let earlier = lock(&self.positions).replace(now.clone());
-            let count = now.missed(earlier.as_ref())?;
-            Some(deleted_unread(format!("the {id}"), count, now.removed))
-        }))
+        let connection = self.broker.connect().await?;
+        let history = history::find(&connection, id, declaration, cutoff).await;
+        history.map_err(|error| {
+            SourceError::new(format!(
+                "cannot check whether the {id} would rerun old messages ({error}); allow that request, or create the \
+                 consumer yourself"
+            ))
+        })
     }
 
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
@@ -454,6 +474,10 @@ impl Source for JetStreamSource {
         let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &limits);
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
+        }
+        // A consumer that was just created has no earlier positions, with which the next check could compare.
+        if lock(&self.positions).is_none() && info.is_stream_known() {
+            let _ = self.find_gap(&connection).await;
         }
         self.was_opened.store(true, Ordering::Relaxed);
         let (id, was_lost) = (self.consumer.clone(), Arc::clone(&self.was_lost));

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use super::connection::{ApiError, Connection, ConsumerId};
 use super::message;
+use crate::log_limit::log_limited;
 
 /// Only the oldest unacked messages are scanned. An unreadable one is never acked, so it ends up among them.
 const MAX_SCANNED: usize = 100;
@@ -34,11 +35,13 @@ pub(super) async fn find(
 ) -> Vec<Unreadable> {
     let (stream, consumer) = (&id.stream, &id.name);
     let found = scan(connection, id, limit).await.unwrap_or_else(|error| {
-        tracing::warn!(stream, consumer, %error, "failed to scan the unacked messages");
+        log_limited!(warn, consumer, stream, consumer, %error, "failed to scan the unacked messages");
         Vec::new()
     });
     if !found.is_empty() {
-        tracing::warn!(
+        log_limited!(
+            warn,
+            consumer,
             stream,
             consumer,
             messages = found.len(),
@@ -96,7 +99,7 @@ async fn scan(
     Ok(found)
 }
 
-fn filters(consumer: &Value) -> Vec<&str> {
+pub(super) fn filters(consumer: &Value) -> Vec<&str> {
     let several = consumer["filter_subjects"].as_array();
     let mut filters: Vec<_> = several.into_iter().flatten().collect();
     filters.push(&consumer["filter_subject"]);

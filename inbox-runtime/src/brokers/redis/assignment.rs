@@ -62,10 +62,10 @@ struct Consumer {
 enum Phase {
     /// Entries that are pending under this consumer's name, after this id.
     History(String),
-    /// Entries with expired leases, from this id on.
+    /// Entries with expired leases, after this id.
     Expired(String),
-    /// New entries, until this time. The group may lag unless the last read reached the end of the stream.
-    New { until: Instant, may_lag: bool },
+    /// New entries, until this time. `end` is the group's last id, if the last read reached the end of the stream.
+    New { until: Instant, end: Option<String> },
 }
 
 impl Consumer {
@@ -77,34 +77,33 @@ impl Consumer {
         let expired = || Phase::Expired(START.to_owned());
         let (entries, next) = match phase {
             Phase::History(after) => {
-                let entries = group
-                    .read(&mut conn, &after, limit, MAX_BLOCK, false)
-                    .await?;
+                let entries = group.read_pending(&mut conn, &after, limit).await?;
                 let next = entries.last().map(|last| Phase::History(last.id.clone()));
                 let next = next.unwrap_or_else(expired);
                 (group.recover(&mut conn, entries).await?, next)
             }
-            Phase::Expired(from) => {
-                // Our own leases have expired too if this process was suspended.
-                let in_flight: HashSet<_> = self.state.unsettled(|_| true).into_iter().collect();
-                let (next, mut entries) = group.claim(&mut conn, &from, limit).await?;
-                entries.retain(|entry| !in_flight.contains(&entry.id));
-                let next = match next.as_str() {
-                    START => Phase::New {
+            Phase::Expired(after) => {
+                let mut ids = group.expired(&mut conn, &after, limit).await?;
+                let next = match ids.last().filter(|_| ids.len() == limit) {
+                    Some(last) => Phase::Expired(last.clone()),
+                    None => Phase::New {
                         until: Instant::now() + MAX_BLOCK.min(group.lease / 6),
-                        may_lag: true,
+                        end: None,
                     },
-                    _ => Phase::Expired(next),
                 };
+                // Our own leases have expired too if this process was suspended, or their entries were trimmed.
+                let in_flight: HashSet<_> = self.state.unsettled(|_| true).into_iter().collect();
+                ids.retain(|id| !in_flight.contains(id));
+                let entries = group.claim(&mut conn, &ids, group.lease).await?;
                 (group.recover(&mut conn, entries).await?, next)
             }
-            Phase::New { until, may_lag } => {
+            Phase::New { until, end } => {
                 let left = until.saturating_duration_since(Instant::now());
                 // `BLOCK 0` would wait forever.
-                let block = left + Duration::from_millis(1);
-                let entries = group.read(&mut conn, ">", limit, block, may_lag).await?;
-                let may_lag = entries.len() == limit;
-                let next = Phase::New { until, may_lag };
+                let wait = end.as_deref().zip(Some(left + Duration::from_millis(1)));
+                let (entries, last) = group.read_new(&mut conn, limit, wait).await?;
+                let end = (entries.len() < limit).then_some(last);
+                let next = Phase::New { until, end };
                 let is_over = Instant::now() >= until;
                 (entries, if is_over { expired() } else { next })
             }

@@ -1,7 +1,7 @@
 //! The Redis commands that one member of a consumer group sends.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::adapter::Gap;
 use redis::aio::MultiplexedConnection as Connection;
@@ -13,18 +13,35 @@ use crate::brokers::common::{Skipped, deleted_unread};
 /// The id before all entries.
 pub(super) const START: &str = "0-0";
 
-/// Sets the idle time of entries, and returns the ids of trimmed ones. This is a script because `XCLAIM` alone would
-/// take back entries that another consumer has claimed in the meantime.
+/// Sets the idle time of entries. This is a script because `XCLAIM` alone would take back entries that another consumer
+/// has claimed in the meantime. It would also forget a trimmed entry, which is lost if this process now crashes.
 const SET_IDLE: &str = "
-    local stream, group, consumer, idle, trimmed = KEYS[1], ARGV[1], ARGV[2], ARGV[3], {}
+    local stream, group, consumer, idle = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
     for n = 4, #ARGV do
         local id = ARGV[n]
         if #redis.call('XPENDING', stream, group, id, id, 1, consumer) == 1
-            and #redis.call('XCLAIM', stream, group, consumer, 0, id, 'IDLE', idle, 'JUSTID') == 0 then
-            table.insert(trimmed, id)
+            and #redis.call('XRANGE', stream, id, id) == 1 then
+            redis.call('XCLAIM', stream, group, consumer, 0, id, 'IDLE', idle, 'JUSTID')
+        end
+    end";
+
+/// Claims those of the given entries that have been idle long enough, and returns them with the number of trimmed ones.
+/// `XAUTOCLAIM` would also drop the trimmed entries that are still in flight, and then nothing would prove a loss.
+const CLAIM: &str = "
+    local stream, group, consumer, idle, entries, trimmed = KEYS[1], ARGV[1], ARGV[2], ARGV[3], {}, 0
+    for n = 4, #ARGV do
+        local id = ARGV[n]
+        if #redis.call('XPENDING', stream, group, 'IDLE', idle, id, id, 1) == 1 then
+            local entry = redis.call('XCLAIM', stream, group, consumer, 0, id)[1]
+            if entry then table.insert(entries, entry) else trimmed = trimmed + 1 end
         end
     end
-    return trimmed";
+    return {entries, trimmed}";
+
+/// Counts the pending entries, up to 1,000, that were trimmed and whose lease has expired.
+const COUNT_TRIMMED: &str = "
+    local first = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)[1]
+    return #redis.call('XPENDING', KEYS[1], ARGV[1], 'IDLE', ARGV[2], '-', first and '(' .. first[1] or '+', 1000)";
 
 /// Deletes idle consumers that have no pending entries. This is a script because an entry read between the check and
 /// the deletion would be lost. A consumer that is still alive is recreated by its next read.
@@ -37,8 +54,8 @@ const DELETE_IDLE_CONSUMERS: &str = "
         end
     end";
 
-/// Returns how many entries were trimmed unread and how many have left the stream, or nil if the group has no gap. This
-/// is a script because all numbers must be from the same moment.
+/// Returns the group's last id, how many entries were trimmed unread, and how many have left the stream. This is a
+/// script because all numbers must be from the same moment.
 ///
 /// It also corrects the group's `entries-read`. Redis leaves that unset for a new group, and Redis 7.0 does not add the
 /// entries that a read skips, so that every later trim would look like a loss. A gap is added only if a read follows.
@@ -60,10 +77,17 @@ const FIND_GAP: &str = "
     local function correct(count)
         if count ~= read then redis.call('XGROUP', 'SETID', key, name, last, 'ENTRIESREAD', count) end
     end
-    if last == stream['last-generated-id'] then return correct(stream['entries-added']) end
-    if (read and read >= removed) or next(redis.call('XRANGE', key, '-', last, 'COUNT', 1)) then return nil end
-    if not read or (read_follows and stream.length > 0) then correct(removed) end
-    return read and {removed - read, removed}";
+    local unread = 0
+    if last == stream['last-generated-id'] then
+        correct(stream['entries-added'])
+    elseif not (read and read >= removed) and not next(redis.call('XRANGE', key, '-', last, 'COUNT', 1)) then
+        if not read or (read_follows and stream.length > 0) then correct(removed) end
+        if read then unread = removed - read end
+    end
+    return {last, unread, removed}";
+
+/// The result of [`FIND_GAP`], which is `None` if the group does not exist.
+type Position = Option<(String, i64, i64)>;
 
 /// Returns the number of unread and pending entries, or nil if the lag is unknown, as after `XDEL` of an unread
 /// entry. In Redis 7.0, the lag includes entries that were trimmed unread, so the stream's length limits the result.
@@ -107,27 +131,66 @@ impl Group {
         }
     }
 
-    pub(super) async fn oldest(&self, conn: &mut Connection) -> RedisResult<Option<Entry>> {
-        let range = (&self.stream, "-", "+", "COUNT", 1);
-        let mut entries: Vec<Entry> = cmd("XRANGE").arg(range).query_async(conn).await?;
-        Ok(entries.pop())
+    /// Describes how to create the group, if it is missing and the stream has an entry from before `cutoff`.
+    pub(super) async fn old_history(
+        &self,
+        conn: &mut Connection,
+        cutoff: SystemTime,
+    ) -> RedisResult<Option<String>> {
+        if self.exists(conn).await? {
+            return Ok(None);
+        }
+        // An entry's id begins with its time.
+        let cutoff = cutoff
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_millis();
+        let range = (&self.stream, "-", cutoff.saturating_sub(1), "COUNT", 1);
+        let older: Vec<Entry> = cmd("XRANGE").arg(range).query_async(conn).await?;
+        let Self { stream, name, .. } = self;
+        Ok((!older.is_empty()).then(|| {
+            format!(
+                "{self} does not exist; create it with `XGROUP CREATE {stream} {name} {cutoff}` to start within the \
+                 retention, or with the id of the last processed entry, `$` (the end) or `0` (the start) instead"
+            )
+        }))
     }
 
     pub(super) async fn unacknowledged(&self, conn: &mut Connection) -> RedisResult<Option<u64>> {
         self.script(COUNT_UNACKNOWLEDGED).query_async(conn).await
     }
 
-    /// Looks for entries that were trimmed before the group read them.
+    /// Looks for entries that were trimmed before the group read them, or while they were pending.
     pub(super) async fn find_gap(&self, conn: &mut Connection) -> RedisResult<Option<Gap>> {
         if !self.exists(conn).await? {
             return Ok(None);
         }
-        let found = self.script(FIND_GAP).arg(false).query_async(conn).await?;
-        Ok(self.gap(found))
+        let mut counting = self.script(COUNT_TRIMMED);
+        counting.arg(self.lease.as_millis());
+        let pending = counting.query_async(conn).await?;
+        let Some((_, unread, removed)) = self.position(conn).await? else {
+            return Ok(None);
+        };
+        let gaps = [self.unread(unread, removed), self.trimmed(pending, removed)];
+        Ok(self.skipped.all_but_first(gaps.into_iter().flatten()))
     }
 
-    fn gap(&self, found: Option<(i64, i64)>) -> Option<Gap> {
-        found.map(|(count, end)| deleted_unread(self.to_string(), count, end))
+    async fn position(&self, conn: &mut Connection) -> RedisResult<Position> {
+        self.script(FIND_GAP).arg(false).query_async(conn).await
+    }
+
+    fn unread(&self, count: i64, removed: i64) -> Option<Gap> {
+        (count > 0).then(|| deleted_unread(self.to_string(), count, removed))
+    }
+
+    fn trimmed(&self, count: i64, removed: i64) -> Option<Gap> {
+        (count > 0).then(|| {
+            let description = format!(
+                "entries were trimmed while they were pending in {self} ({count} at the latest check); trim only \
+                 entries that every group has acked, and run `inbox outbox resend` at the producer"
+            );
+            Gap::new(format!("the pending entries of {self}"), removed, description)
+        })
     }
 
     /// Creates the stream and group if they are missing, and deletes idle consumers.
@@ -147,55 +210,103 @@ impl Group {
             .await
     }
 
-    /// Reads this consumer's pending entries `after` an id. If `after` is `>`, waits up to `block` for new entries.
-    ///
-    /// If the group `may_lag`, the same round trip first looks for a gap, which the read would pass without a trace.
-    pub(super) async fn read(
+    fn read(&self, after: &str, count: usize) -> Cmd {
+        let mut read = cmd("XREADGROUP");
+        read.arg(("GROUP", &self.name, &self.consumer, "COUNT", count))
+            .arg(("STREAMS", &self.stream, after));
+        read
+    }
+
+    /// Reads this consumer's pending entries `after` an id.
+    pub(super) async fn read_pending(
         &self,
         conn: &mut Connection,
         after: &str,
         count: usize,
-        block: Duration,
-        may_lag: bool,
     ) -> RedisResult<Vec<Entry>> {
-        let mut read = cmd("XREADGROUP");
-        read.arg(("GROUP", &self.name, &self.consumer))
-            .arg(("COUNT", count, "BLOCK", block.as_millis()))
-            .arg(("STREAMS", &self.stream, after));
-        let streams: Option<((Value, Vec<Entry>),)> = if may_lag {
-            let mut pipeline = redis::pipe();
-            pipeline.add_command(self.script(FIND_GAP)).arg(true);
-            pipeline.add_command(read).ignore_errors();
-            let (found, streams): (RedisResult<_>, RedisResult<_>) =
-                pipeline.query_async(conn).await?;
-            // A failed check must not stop the consumer. `find_gap` runs the same script, and reports its errors.
-            if let Some(gap) = self.gap(found.ok().flatten()) {
-                self.skipped.add(gap);
-            }
-            streams?
-        } else {
-            read.query_async(conn).await?
-        };
-        Ok(streams.map_or_else(Vec::new, |((_, entries),)| entries))
+        self.read(after, count)
+            .query_async(conn)
+            .await
+            .map(entries_of)
     }
 
-    /// Claims entries with expired leases. Also returns the next cursor, which is [`START`] when the scan is complete.
+    /// Reads new entries, and returns them with the group's last id. With `wait`, it first waits for that long until
+    /// the stream has an entry after that id.
+    ///
+    /// A read passes a gap without a trace, so the same round trip looks for one just before. That is why the read
+    /// itself must not block.
+    pub(super) async fn read_new(
+        &self,
+        conn: &mut Connection,
+        count: usize,
+        wait: Option<(&str, Duration)>,
+    ) -> RedisResult<(Vec<Entry>, String)> {
+        let mut pipeline = redis::pipe();
+        match wait {
+            Some((after, limit)) => pipeline
+                .cmd("XREAD")
+                .arg(("COUNT", 1, "BLOCK", limit.as_millis()))
+                .arg(("STREAMS", &self.stream, after)),
+            None => pipeline.cmd("PING"),
+        };
+        pipeline.add_command(self.script(FIND_GAP)).arg(true);
+        pipeline.add_command(self.read(">", count)).ignore_errors();
+        let (waited, position, read): (RedisResult<Value>, RedisResult<Position>, RedisResult<_>) =
+            pipeline.query_async(conn).await?;
+        // A failed check must not stop the consumer. `find_gap` runs the same script, and reports its errors.
+        let (last, unread, removed) = position.ok().flatten().unwrap_or(("$".to_owned(), 0, 0));
+        self.skipped.add_all(self.unread(unread, removed));
+        let entries = entries_of(read?);
+        if entries.is_empty() {
+            waited?;
+        }
+        let last = entries.last().map_or(last, |entry| entry.id.clone());
+        Ok((entries, last))
+    }
+
+    /// Returns the ids of entries whose leases have expired, `after` an id.
+    pub(super) async fn expired(
+        &self,
+        conn: &mut Connection,
+        after: &str,
+        count: usize,
+    ) -> RedisResult<Vec<String>> {
+        let pending: Vec<(String, Value, Value, Value)> = self
+            .command("XPENDING")
+            .arg((
+                "IDLE",
+                self.lease.as_millis(),
+                format!("({after}"),
+                "+",
+                count,
+            ))
+            .query_async(conn)
+            .await?;
+        Ok(pending.into_iter().map(|(id, ..)| id).collect())
+    }
+
+    /// Claims the entries that have been `idle` for that long, and reports the trimmed ones as a gap.
     pub(super) async fn claim(
         &self,
         conn: &mut Connection,
-        from: &str,
-        count: usize,
-    ) -> RedisResult<(String, Vec<Entry>)> {
-        let (next, entries, trimmed): (_, _, Vec<String>) = self
-            .command("XAUTOCLAIM")
-            .arg((&self.consumer, self.lease.as_millis(), from, "COUNT", count))
-            .query_async(conn)
-            .await?;
-        self.report(&trimmed);
-        Ok((next, entries))
+        ids: &[String],
+        idle: Duration,
+    ) -> RedisResult<Vec<Entry>> {
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut claim = self.script(CLAIM);
+        claim.arg((&self.consumer, idle.as_millis(), ids));
+        let (entries, trimmed) = claim.query_async(conn).await?;
+        if trimmed > 0 {
+            let position = self.position(conn).await.ok().flatten();
+            let removed = position.map_or(0, |(.., removed)| removed);
+            self.skipped.add_all(self.trimmed(trimmed, removed));
+        }
+        Ok(entries)
     }
 
-    /// Prepares redelivered entries: acks and logs the trimmed ones, and sets the delivery count of the others.
+    /// Prepares redelivered entries: reports the trimmed ones, and sets the delivery count of the others.
     pub(super) async fn recover(
         &self,
         conn: &mut Connection,
@@ -203,8 +314,7 @@ impl Group {
     ) -> RedisResult<Vec<Entry>> {
         let trimmed = entries.extract_if(.., |entry| entry.is_trimmed());
         let trimmed: Vec<_> = trimmed.map(|entry| entry.id).collect();
-        self.report(&trimmed);
-        self.ack(conn, &trimmed).await?;
+        self.claim(conn, &trimmed, Duration::ZERO).await?;
         if entries.is_empty() {
             return Ok(entries);
         }
@@ -242,26 +352,15 @@ impl Group {
         ids: &[String],
         idle: Duration,
     ) -> RedisResult<()> {
-        let trimmed: Vec<String> = self
-            .script(SET_IDLE)
+        self.script(SET_IDLE)
             .arg((&self.consumer, idle.as_millis(), ids))
-            .query_async(conn)
-            .await?;
-        self.report(&trimmed);
-        Ok(())
+            .exec_async(conn)
+            .await
     }
+}
 
-    fn report(&self, trimmed: &[String]) {
-        if !trimmed.is_empty() {
-            tracing::error!(
-                stream = self.stream,
-                group = self.name,
-                entries = ?trimmed,
-                "pending entries are missing from the stream, and are lost unless they are still in flight; only trim \
-                 entries that every group has acked"
-            );
-        }
-    }
+fn entries_of(streams: Option<((Value, Vec<Entry>),)>) -> Vec<Entry> {
+    streams.map_or_else(Vec::new, |((_, entries),)| entries)
 }
 
 impl fmt::Display for Group {

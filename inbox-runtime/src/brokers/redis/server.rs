@@ -26,7 +26,7 @@ impl ServerInfo {
         info.problems(self.problem()).warnings(self.warning())
     }
 
-    /// Before Redis 7, `XAUTOCLAIM` does not return the ids of trimmed entries.
+    /// Before Redis 7, a group does not count the entries that it has read, and `XCLAIM` keeps trimmed ones pending.
     fn problem(&self) -> Option<String> {
         let version = self.get("redis_version")?;
         let major: u32 = version.split('.').next()?.parse().ok()?;

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::Place;
@@ -59,16 +59,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// # Missing stream or group
 ///
 /// The source creates the stream and the group whenever they are missing, at startup or later. A new group starts at
-/// the oldest entry, so nothing is skipped. If that entry is older than the inbox's retention, it could be processed
-/// twice, so the inbox refuses to open the source unless all its handlers have `created_at`. To proceed anyway, or to
-/// start at another entry, create the group yourself with `XGROUP CREATE`.
+/// the oldest entry, so nothing is skipped. If that entry is older than the inbox's retention, the source
+/// [stays closed](crate::guide::retention#where-a-source-starts) until you create the group with `XGROUP CREATE`.
 ///
 /// # Trimming
 ///
 /// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
-/// [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window). The source logs an error if pending
-/// entries are trimmed, and raises an alert if unread ones are. See also
-/// [Durability](Redis#durability).
+/// [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window). The inbox raises an alert if unread or
+/// pending entries are trimmed. See also [Durability](Redis#durability).
 ///
 /// # Permissions
 ///
@@ -183,22 +181,7 @@ impl RedisSource {
         // `INFO` may be forbidden. If the connection was lost, the next command reports it.
         let info = redis::cmd("INFO").query_async(conn).await;
         let info = ServerInfo(info.unwrap_or_default());
-        let mut broker_info = info.check(BrokerInfo::new(self.capabilities()));
-        if !self.group.exists(conn).await?
-            && let Some(oldest) = self.group.oldest(conn).await?
-        {
-            let age = oldest.added_at().and_then(|time| time.elapsed().ok());
-            // Whole hours are easier to read, and the retention's margin covers the remainder.
-            let hours = age.unwrap_or_default().as_secs() / 3600;
-            broker_info.capabilities.redelivery_window = Some(Duration::from_hours(hours));
-            broker_info.capabilities.redelivery_setting = Some("XGROUP CREATE .. 0");
-            broker_info.warnings.push(format!(
-                "{} does not exist, so the stream will be read from its oldest entry if that is within the retention; \
-                 to start elsewhere, create the group with `XGROUP CREATE`",
-                self.group
-            ));
-        }
-        Ok(broker_info)
+        Ok(info.check(BrokerInfo::new(self.capabilities())))
     }
 
     fn failed(&self, error: &RedisError) -> SourceError {
@@ -268,6 +251,12 @@ impl Source for RedisSource {
 
     async fn skipped(&self) -> Vec<Gap> {
         self.group.skipped.take().await
+    }
+
+    async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
+        let mut conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
+        let history = self.group.old_history(&mut conn, cutoff).await;
+        history.map_err(|error| self.failed(&error))
     }
 
     async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {

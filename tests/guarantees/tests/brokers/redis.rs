@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::redis::{GROUP, TestStream};
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::tap::{Deaf, From, Listener, Tap};
@@ -11,6 +12,7 @@ use inbox_guarantees::{BuilderExt as _, EventLog, Running, TestDatabase, eventua
 use inbox_runtime::adapter::{Assignment, Delivery, Disposition, QueueDepth, Source};
 use inbox_runtime::brokers::redis::{Redis, RedisSource};
 use inbox_runtime::brokers::{PublishError, Publisher};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::testing::TimeLimit;
 use redis::streams::StreamInfoConsumersReply;
 use sqlx::Sqlite;
@@ -69,13 +71,11 @@ impl Wire {
 #[tokio::test]
 async fn trimmed_pending_entries_are_reported_and_the_others_are_processed() {
     for (owner, lease) in [("me", LONG), ("dead", SHORT)] {
-        let (log, _guard) = EventLog::of_thread();
         let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
         stream.publish(&["m-1", "m-2", "m-3", "m-4", "m-5"]).await;
         stream
             .run(&format!("XREADGROUP GROUP $group {owner} STREAMS $key >"))
             .await;
-        let pending = stream.pending().await;
         stream.run("XTRIM $key MAXLEN 3").await;
 
         let running = billing(&sandbox, stream.source().lease(lease))
@@ -87,21 +87,34 @@ async fn trimmed_pending_entries_are_reported_and_the_others_are_processed() {
             .assert_stored_exactly(["m-3", "m-4", "m-5"].map(String::from))
             .await;
         assert!(sandbox.dead_letters().await.is_empty());
-        let missing = format!("entries={:?}", [&pending[0].id, &pending[1].id]);
-        assert_eq!(log.text().matches(&missing).count(), 1, "{}", log.text());
+        let alerts = until_listed(&sandbox, 1, AlertKind::MessagesMissed).await;
+        assert!(alerts.text().contains("were pending"), "{alerts:?}");
     }
 }
 
 #[tokio::test]
-async fn an_entry_that_is_trimmed_in_flight_is_reported_and_still_processed() {
-    let (log, _guard) = EventLog::of_thread();
+async fn an_entry_that_is_trimmed_in_flight_is_a_loss_only_if_it_is_never_acked() {
     let stream = TestStream::new().await;
     stream.publish(&["m-1"]).await;
-    let mut assignment = open(stream.source().lease(SHORT), 1).await;
+    let (wire, tap) = Wire::to(&stream).await;
+    let source = stream.source_at(tap.address()).lease(SHORT);
+    let mut assignment = open(source.clone(), 2).await;
     let last_copy = expect(&mut assignment, "m-1").await;
+    let entry = stream.pending().await.remove(0).id;
     stream.run("XTRIM $key MAXLEN 0").await;
-    eventually("the report", || async { log.text().contains("missing") }).await;
+    // Both the renewals and the scans for expired leases name the entry.
+    let meanwhile = wire.until(wire.count(&entry) + 10, &entry);
+    tokio::select! {
+        () = meanwhile => {}
+        next = assignment.deliveries.next() => panic!("{next:?}"),
+        gaps = source.skipped() => panic!("{gaps:?}"),
+    }
     assert!(!assignment.settle.is_revoked(&last_copy.token));
+    drop(assignment);
+    eventually("the gap", || async {
+        source.gap().await.unwrap().is_some()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -149,20 +162,10 @@ async fn creating_a_stream_is_retried_with_backoff() {
 }
 
 #[tokio::test]
-async fn no_group_is_created_that_would_read_entries_older_than_the_retention() {
-    let (stream, sandbox) = (TestStream::new().await, Sqlite::fresh(3).await);
-    stream.run("XADD $key 1600000000000-0 message-id old").await;
-    assert!(billing(&sandbox, stream.source()).build().await.is_ok());
-    stream.run("XGROUP DESTROY $key $group").await;
-    let refused = billing(&sandbox, stream.source()).build().await;
-    let refusal = refused.unwrap_err().to_string();
-    assert!(refusal.contains("`XGROUP CREATE .. 0`"), "{refusal}");
-}
-
-#[tokio::test]
 async fn a_blocking_read_does_not_delay_acks_and_an_idle_stream_is_not_an_error() {
-    const READ: &str = "\n>\r";
-    const NOTHING_CAME: &str = "*-1\r";
+    const READ: &str = "\nBLOCK\r";
+    // The response to the wait, which the result of the check for a gap follows.
+    const NOTHING_CAME: &str = "*-1\r\n*3\r";
     let stream = TestStream::new().await;
     let (wire, tap) = Wire::to(&stream).await;
     stream.publish(&["m-1", "m-2"]).await;

@@ -69,6 +69,10 @@ impl Rig for Topic {
         Ok(())
     }
 
+    async fn remove_position(&self) -> Result<(), BoxError> {
+        Ok(())
+    }
+
     async fn stop(&self) -> Result<(), BoxError> {
         self.server.command(OwnServer::stop)
     }

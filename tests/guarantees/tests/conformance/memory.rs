@@ -68,7 +68,10 @@ impl<M: Manner> Rig for Memory<M> {
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
-            Ability::Trim => Some("the broker has no positions that could prove a loss"),
+            Ability::Trim | Ability::TrimPending => {
+                Some("the broker has no positions that could prove a loss")
+            }
+            Ability::History => Some("the broker keeps no acked messages"),
             Ability::Processes => Some("the broker lives in one process"),
             Ability::ShortWindow if !M::TAKES_AWAY => {
                 Some("the broker takes nothing away from an assignment that lives")

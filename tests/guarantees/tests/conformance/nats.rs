@@ -78,8 +78,8 @@ impl<const EXTENDED: bool> JetStream<EXTENDED> {
 impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
     type Source = JetStreamSource;
 
-    fn lacks(_ability: Ability) -> Option<&'static str> {
-        None
+    fn lacks(ability: Ability) -> Option<&'static str> {
+        (ability == Ability::TrimPending).then_some("the server counts a deleted message as acked")
     }
 
     async fn fresh(setup: Setup) -> Result<Self, BoxError> {
@@ -127,6 +127,11 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
 
     async fn trim(&self) -> Result<(), BoxError> {
         self.stream.read().await.trim().await;
+        Ok(())
+    }
+
+    async fn remove_position(&self) -> Result<(), BoxError> {
+        self.stream.read().await.delete_consumer().await;
         Ok(())
     }
 

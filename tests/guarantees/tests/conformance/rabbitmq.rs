@@ -55,7 +55,10 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
-            Ability::Trim => Some("the broker has no positions that could prove a loss"),
+            Ability::Trim | Ability::TrimPending => {
+                Some("the broker has no positions that could prove a loss")
+            }
+            Ability::History => Some("the broker keeps no acked messages"),
             // This would test the same server setting again.
             Ability::ShortWindow if !QUORUM => {
                 Some("consumer_timeout is the server's, and proven with a quorum queue")

@@ -81,6 +81,24 @@ impl Rig for Stream {
         Ok(())
     }
 
+    async fn publish_and_trim(&self, messages: &[Envelope]) -> Result<(), BoxError> {
+        let adds = messages.iter().map(|message| {
+            let id = message.id.as_deref().unwrap_or_default();
+            let payload = String::from_utf8_lossy(&message.payload);
+            format!(
+                "redis.call('XADD','$key','MAXLEN',1,'*','message-id','{id}','payload','{payload}')"
+            )
+        });
+        let script = Vec::from_iter(adds).join(";");
+        self.stream.run(&format!("EVAL {script} 1 $key")).await;
+        Ok(())
+    }
+
+    async fn remove_position(&self) -> Result<(), BoxError> {
+        self.stream.run("XGROUP DESTROY $key $group").await;
+        Ok(())
+    }
+
     async fn stop(&self) -> Result<(), BoxError> {
         self.server.command(OwnServer::stop)
     }

@@ -33,7 +33,10 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
-            Ability::Trim => Some("the broker has no positions that could prove a loss"),
+            Ability::Trim | Ability::TrimPending => {
+                Some("the broker has no positions that could prove a loss")
+            }
+            Ability::History => Some("the broker keeps no acked messages"),
             Ability::Cut => Some("a receipt belongs to no connection"),
             Ability::Crash => Some("the emulator saves its messages only at an orderly stop"),
             _ => None,

@@ -64,7 +64,10 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
-            Ability::Trim => Some("the broker has no positions that could prove a loss"),
+            Ability::Trim | Ability::TrimPending => {
+                Some("the broker has no positions that could prove a loss")
+            }
+            Ability::History => Some("the broker keeps no acked messages"),
             Ability::ShortWindow => {
                 Some("a sender that loses patience hangs up, which is a cut connection")
             }

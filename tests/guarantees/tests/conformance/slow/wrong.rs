@@ -38,7 +38,10 @@ impl<const SECONDS: u64> Rig for Wrong<SECONDS> {
 
     fn lacks(ability: Ability) -> Option<&'static str> {
         match ability {
-            Ability::Trim => Some("the broker has no positions that could prove a loss"),
+            Ability::Trim | Ability::TrimPending => {
+                Some("the broker has no positions that could prove a loss")
+            }
+            Ability::History => Some("the broker keeps no acked messages"),
             Ability::Processes => Some("the broker lives in one process"),
             _ => None,
         }
