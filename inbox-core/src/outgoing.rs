@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -37,6 +38,13 @@ const NO_CAUSE: &str = "a batch handler must name the message that caused it wit
 const NO_HEADERS: &str = "a batch handler must name the message that caused it with `.caused_by(message.id())`, so \
     that it inherits the headers in `propagate_headers`";
 
+/// Where a message is published to.
+pub(crate) struct Destination {
+    pub(crate) name: String,
+    /// Whether `name` is a local source, rather than a place at the broker.
+    pub(crate) is_local: bool,
+}
+
 /// The outbox that a transaction publishes to, and the checks that apply to its messages.
 #[derive(Clone)]
 pub struct Target {
@@ -46,8 +54,6 @@ pub struct Target {
     pub name: String,
     /// The publisher of the relay in this process, which validates each message.
     pub publisher: Option<Arc<dyn Publisher>>,
-    /// The local destinations, to which the limits of the publisher do not apply.
-    pub local: Vec<String>,
     /// Whether an insert notifies the relays of other processes.
     pub notifies: bool,
     /// The largest payload that the database accepts, in bytes.
@@ -66,7 +72,6 @@ impl Target {
             table: Db::quoted_table(tables, TableKind::Outbox),
             name: tables.name(TableKind::Outbox).to_owned(),
             publisher: None,
-            local: Vec::new(),
             notifies: false,
             max_payload: u64::MAX,
             namespace: String::new(),
@@ -82,7 +87,7 @@ impl Target {
     pub(crate) async fn insert<Db: Database>(
         &self,
         conn: &mut Db::Connection,
-        destination: &str,
+        destination: &Destination,
         envelope: &Envelope,
         caused_by: Option<&str>,
         delay: Duration,
@@ -93,13 +98,21 @@ impl Target {
         let is_delayed = !delay.is_zero();
         // A reminder for next week must not block the messages that are published until then.
         let key = envelope.key.as_deref().filter(|_| !is_delayed);
-        let key = key.map(|key| stored_id(key, tenant));
+        // Local messages queue apart, so that a broker that is down or has no relay does not hold them up.
+        let local_key = key
+            .filter(|_| destination.is_local)
+            .map(|key| format!("local:{key}"));
+        let key = local_key
+            .as_deref()
+            .or(key)
+            .map(|key| stored_id(key, tenant));
         let (key, headers) = (key.as_deref().map(storable_key), envelope.to_document());
         let row = OutboxRow {
             table: &self.table,
             channel: self.notifies.then(|| channel(&self.name)),
             message_id: envelope.id.as_deref(),
-            destination,
+            destination: &destination.name,
+            is_local: destination.is_local,
             ordering_key: key.as_deref(),
             headers: &headers,
             payload: &envelope.payload,
@@ -148,8 +161,19 @@ impl fmt::Debug for Target {
 pub(crate) struct HandlerOutbox {
     pub(crate) target: Arc<Target>,
     causes: Mutex<Causes>,
-    /// Whether the open transaction may have written to the outbox.
-    pub(crate) has_published: AtomicBool,
+    has_published: AtomicBool,
+    has_published_for_broker: AtomicBool,
+}
+
+/// The messages that a transaction may have written to the outbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Published {
+    /// None.
+    Nothing,
+    /// Only local ones.
+    Local,
+    /// At least one for the broker.
+    ForBroker,
 }
 
 /// The running handler calls, by the address of their connection.
@@ -164,7 +188,29 @@ impl HandlerOutbox {
             target,
             causes: Mutex::default(),
             has_published: false.into(),
+            has_published_for_broker: false.into(),
         })
+    }
+
+    pub(crate) fn record_published(&self, destination: &Destination) {
+        self.has_published.store(true, Relaxed);
+        self.has_published_for_broker
+            .fetch_or(!destination.is_local, Relaxed);
+    }
+
+    pub(crate) fn published(&self) -> Published {
+        if self.has_published_for_broker.load(Relaxed) {
+            Published::ForBroker
+        } else if self.has_published.load(Relaxed) {
+            Published::Local
+        } else {
+            Published::Nothing
+        }
+    }
+
+    pub(crate) fn forget_published(&self) {
+        self.has_published.store(false, Relaxed);
+        self.has_published_for_broker.store(false, Relaxed);
     }
 
     /// Returns the outbox of the handler that is running on this connection, if there is one.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -17,7 +16,9 @@ use crate::broker::PublishError;
 use crate::database::Database;
 use crate::error::BoxError;
 use crate::message::{Envelope, MessageId, Tenant};
-use crate::outgoing::{CREATED_AT, HandlerOutbox, Lineage, Target, default_created_at, rfc_3339};
+use crate::outgoing::{
+    CREATED_AT, Destination, HandlerOutbox, Lineage, Target, default_created_at, rfc_3339,
+};
 use crate::tables::{TableKind, Tables};
 use crate::tx::Tx;
 
@@ -30,7 +31,7 @@ impl<Db: Database> Tx<Db> {
     ///
     /// Awaiting the returned [`Publishing`] writes the message to the outbox, and the relay sends it after the commit.
     /// The format of `destination` depends on the relay's [`Publisher`](crate::adapter::Publisher), for example a Kafka
-    /// topic.
+    /// topic. To reach your own handlers without a broker, add [`local`](Publishing::local).
     ///
     /// Published messages inherit the correlation id, `traceparent` and `tracestate` of the message being handled. If
     /// that message has no correlation id, its id is used instead. Its id also becomes the
@@ -176,7 +177,7 @@ pub struct Publishing<'t, Db: Database> {
     /// `None` in the application's own transaction.
     handler: Option<Arc<HandlerOutbox>>,
     target: Arc<Target>,
-    destination: String,
+    destination: Destination,
     envelope: Envelope,
     cause: Option<MessageId>,
     delay: Duration,
@@ -203,7 +204,10 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             writer,
             handler,
             target,
-            destination,
+            destination: Destination {
+                name: destination,
+                is_local: false,
+            },
             envelope: Envelope::new(payload),
             cause: None,
             delay: Duration::ZERO,
@@ -216,6 +220,25 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             Ok(envelope) => self.envelope = envelope,
             Err(error) => self.problem = Some(error.into()),
         }
+        self
+    }
+
+    /// Delivers the message to the handlers of the local source with the destination's name, instead of the broker.
+    ///
+    /// Declare that source with `SourceConfig::local()`. Each consumer that takes the message's type gets a stored
+    /// message with the same id, tenant and key. The id is the same as it would be for the broker.
+    ///
+    /// Local messages are not ordered with the messages for the broker.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(tx: &mut inbox_core::Tx<sqlx::Postgres>, order: i64) -> sqlx::Result<()> {
+    /// tx.publish("receipts", &order).local().await?;
+    /// # Ok(()) }
+    /// ```
+    pub const fn local(mut self) -> Self {
+        self.destination.is_local = true;
         self
     }
 
@@ -440,8 +463,8 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         self
     }
 
-    fn check(&self) -> Result<(), PublishError> {
-        let (destination, bytes) = (&self.destination, self.envelope.payload.len());
+    fn check(&self, id: &MessageId) -> Result<(), PublishError> {
+        let (destination, bytes) = (&self.destination.name, self.envelope.payload.len());
         let reason = if !(1..=MAX_DESTINATION_BYTES).contains(&destination.len())
             || destination.contains('\0')
         {
@@ -455,8 +478,11 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             format!(
                 "it has {bytes} bytes, but the database accepts at most {limit}; publish a reference to its content instead"
             )
-        } else if self.target.local.contains(destination) {
-            return Ok(());
+        } else if self.destination.is_local {
+            match self.check_tenant(id) {
+                Ok(()) => return Ok(()),
+                Err(error) => error.to_string(),
+            }
         } else {
             let publisher = self.target.publisher.as_ref();
             return publisher.map_or(Ok(()), |publisher| {
@@ -470,12 +496,20 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         })
     }
 
+    /// A local message is stored under its id and tenant. No receiver checks them, as it would behind a broker.
+    fn check_tenant(&self, id: &MessageId) -> Result<(), BoxError> {
+        if let Some(name) = self.envelope.headers.get(self.target.tenant_header()) {
+            id.with_tenant(&Tenant::new(str::from_utf8(name)?)?)?;
+        }
+        Ok(())
+    }
+
     /// Completes and validates the message.
     fn prepare(&mut self) -> Result<(MessageId, Lineage), BoxError> {
         if let Some(problem) = self.problem.take() {
             return Err(problem);
         }
-        let (destination, envelope) = (&self.destination, &mut self.envelope);
+        let (destination, envelope) = (&self.destination.name, &mut self.envelope);
         let invalid = |reason: String| PublishError::Invalid {
             destination: destination.clone(),
             reason,
@@ -494,21 +528,22 @@ impl<'t, Db: Database> Publishing<'t, Db> {
             .id
             .get_or_insert_with(|| Uuid::now_v7().to_string());
         let id = MessageId::new(id).map_err(|error| invalid(error.to_string()))?;
-        self.check()?;
+        self.check(&id)?;
         Ok((id, lineage))
     }
 
     async fn write(mut self) -> sqlx::Result<MessageId> {
         let (message_id, lineage) = self.prepare().map_err(sqlx::Error::Encode)?;
-        let (target, destination) = (&*self.target, &*self.destination);
+        let (target, destination) = (&*self.target, &self.destination);
         if let Some(handler) = &self.handler {
-            handler.has_published.store(true, Relaxed);
+            handler.record_published(destination);
         }
         let cause = lineage.caused_by.as_deref();
         match self.writer {
             Writer::Tx(tx) => {
                 if let Some(fault) = tx.due_fault() {
-                    return Err(tx.inject(&fault, &format!("publish({destination:?}, ..)")));
+                    let statement = format!("publish({:?}, ..)", destination.name);
+                    return Err(tx.inject(&fault, &statement));
                 }
                 let (conn, last_error, _) = tx.start_statement();
                 let inserted = target
@@ -543,7 +578,8 @@ impl<'t, Db: Database> IntoFuture for Publishing<'t, Db> {
 impl<Db: Database> fmt::Debug for Publishing<'_, Db> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Publishing")
-            .field("destination", &self.destination)
+            .field("destination", &self.destination.name)
+            .field("is_local", &self.destination.is_local)
             .field("envelope", &self.envelope)
             .finish_non_exhaustive()
     }

@@ -5,7 +5,6 @@ use std::future::{Ready, ready};
 use std::ops::{Deref, DerefMut};
 use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
@@ -15,7 +14,7 @@ use crate::database::errors::ErrorClass;
 use crate::driver;
 use crate::fault::StatementFault;
 use crate::message::ConsumerName;
-use crate::outgoing::{Cause, HandlerOutbox, RunningCall, Target};
+use crate::outgoing::{Cause, HandlerOutbox, Published, RunningCall, Target};
 use crate::tables::Tables;
 
 /// The transaction in which a handler runs. It already contains the claim of the message.
@@ -280,8 +279,8 @@ impl<Db: Database> WorkerTx<Db> {
 
     /// Returns `true` if the open transaction may have written to the outbox.
     #[must_use]
-    pub fn has_published(&self) -> bool {
-        self.0.outbox.has_published.load(Relaxed)
+    pub fn published(&self) -> Published {
+        self.0.outbox.published()
     }
 
     /// Makes sqlx transactions on this connection publish like the handler, until the result is dropped.
@@ -292,7 +291,7 @@ impl<Db: Database> WorkerTx<Db> {
     /// Clears what was recorded about the previous transaction.
     pub fn forget_transaction(&mut self) {
         self.0.last_error = LastError::default();
-        self.0.outbox.has_published.store(false, Relaxed);
+        self.0.outbox.forget_published();
     }
 }
 

@@ -38,7 +38,7 @@ async fn book(payment: Payment, tx: &mut Tx<Sqlite>) -> Result<(), sqlx::Error> 
         .bind(payment.cents)
         .execute(&mut *tx)
         .await?;
-    tx.publish("booked", &payment).await?;
+    tx.publish("booked", &payment).local().await?;
     println!("booking {} cents for {}", payment.cents, payment.account);
     Ok(())
 }

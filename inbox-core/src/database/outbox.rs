@@ -19,6 +19,7 @@ pub struct OutboxRow<'a> {
     pub(crate) channel: Option<String>,
     pub(crate) message_id: Option<&'a str>,
     pub(crate) destination: &'a str,
+    pub(crate) is_local: bool,
     pub(crate) ordering_key: Option<&'a str>,
     pub(crate) headers: &'a str,
     pub(crate) payload: &'a [u8],
@@ -34,8 +35,9 @@ impl OutboxRow<'_> {
         let status = self.delay_microseconds.map_or("pending", |_| "scheduled");
         format!(
             "INSERT INTO {} (message_id, destination, ordering_key, headers, payload, caused_by, tenant, \
-             next_attempt_at, status) VALUES ({values}, '{status}')",
+             next_attempt_at, status, is_local) VALUES ({values}, '{status}', {})",
             self.table,
+            u8::from(self.is_local),
         )
     }
 }

@@ -103,7 +103,8 @@ impl FromDelivery for Tenant {
             Some(name) => Ok(Self(name.into())),
             None => Err(ExtractError::misconfigured(
                 "the message was received without a tenant; add `.tenant(place)` to the builder, or use \
-                 `MessageId::tenant` if some messages have none, such as those stored before you added it",
+                 `MessageId::tenant` if some messages have none, such as those stored before you added it and local \
+                 ones that were published without a tenant",
             )),
         }
     }

@@ -69,7 +69,7 @@ pub enum Place {
     /// Two brokers can give different messages the same identity, so each needs its own id scope. A recreated Redis
     /// stream repeats identities if its producer chooses the entry ids.
     ///
-    /// `build()` rejects it for RabbitMQ, webhooks, schedules and local sources, which have no such identity.
+    /// `build()` rejects it for RabbitMQ, webhooks and schedules, which have no such identity.
     BrokerId,
     /// The `time` attribute of a CloudEvent, in binary or structured mode. It can only be a creation time.
     CloudEventTime,

@@ -39,13 +39,10 @@ pub(super) enum Action {
     Resend(Filter),
     CancelResend(Option<String>),
     AcceptBroker(String),
-    MoveDestination {
-        destination: String,
-        is_local: bool,
-    },
     Unsubscribe {
         destination: String,
         consumer: String,
+        message_type: Option<String>,
     },
     PauseConsumer(String),
     ResumeConsumer(String),
@@ -148,9 +145,9 @@ impl Action {
             Self::Reassign {
                 change,
                 changes_consumer: true,
-            } => format!(
-                "reassign {change}, where they start over without their step results and order"
-            ),
+            } => {
+                format!("reassign {change}, where they start over without their attempts and order")
+            }
             Self::Reassign { change, .. } => format!("reassign {change}"),
             Self::ReplayProcessed { filter, reason, .. } => {
                 let messages = counted("processed message");
@@ -171,17 +168,17 @@ impl Action {
             Self::AcceptBroker(name) => {
                 format!("let relays send any message in the outbox to `{name}`")
             }
-            Self::MoveDestination {
-                destination,
-                is_local,
-            } => match is_local {
-                true => format!("deliver `{destination}` only to this service's handlers"),
-                false => format!("send `{destination}` to the broker"),
-            },
             Self::Unsubscribe {
                 destination,
                 consumer,
-            } => format!("stop delivering `{destination}` to consumer `{consumer}`"),
+                message_type,
+            } => {
+                let of_type = message_type
+                    .as_ref()
+                    .map(|it| format!("the type {it:?} of "));
+                let of_type = of_type.unwrap_or_default();
+                format!("stop delivering {of_type}`{destination}` to consumer `{consumer}`")
+            }
             Self::ResetRetention(name) => format!(
                 "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
             ),
@@ -257,7 +254,8 @@ impl Action {
                 total(messages.retry_now(filter, by, progress).await?, "due now")
             }
             Self::Reassign { change, .. } => {
-                total(messages.reassign(change, by).await?, "reassigned")
+                let report = messages.reassign(change, by).await?;
+                Outcome::new(report.moved, report.to_string())
             }
             Self::ReplayProcessed { filter, id, reason } => {
                 let request = ReplayRequest::new(id, by, reason);
@@ -278,20 +276,14 @@ impl Action {
             Self::AcceptBroker(name) => {
                 total(outbox.accept_broker(name, by).await?.into(), "accepted")
             }
-            Self::MoveDestination {
-                destination,
-                is_local,
-            } => total(
-                outbox.set_local(destination, *is_local, by).await?.into(),
-                "moved",
-            ),
             Self::Unsubscribe {
                 destination,
                 consumer,
-            } => total(
-                outbox.unsubscribe(destination, consumer, by).await?.into(),
-                "unsubscribed",
-            ),
+                message_type,
+            } => {
+                let ending = outbox.unsubscribe(destination, consumer, message_type.as_deref(), by);
+                total(ending.await?.into(), "unsubscribed")
+            }
             Self::PauseConsumer(name) => {
                 let effect = pause_effect(admin, name).await?.unwrap_or_default();
                 total(

@@ -494,6 +494,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
 
 pub(super) fn waiting_message(message: &StoredMessage) -> Table {
     let entry = &message.entry;
+    let steps = (!message.steps.is_empty()).then(|| message.steps.join(", "));
     let row = [
         ("id", Id(entry.id.into())),
         ("state", waiting_state(entry)),
@@ -504,9 +505,11 @@ pub(super) fn waiting_message(message: &StoredMessage) -> Table {
         ("type", message.message_type.as_ref().into()),
         ("ordering key", entry.ordering_key.as_ref().into()),
         ("attempts", Number(entry.attempts.into())),
+        ("steps begun", steps.as_ref().into()),
         ("due", Time(entry.next_attempt_at)),
     ];
-    Table::new("Waiting message", "", [row]).without_empty("tenant")
+    let table = Table::new("Waiting message", "", [row]);
+    table.without_empty("tenant").without_empty("steps begun")
 }
 
 fn waiting_state(entry: &WaitingEntry) -> Cell {
@@ -582,6 +585,10 @@ pub(super) fn outbox(entries: &[Unsent]) -> Table {
             ("state", state),
             ("written", Time(entry.created_at)),
             ("destination", Cell::text(&entry.destination)),
+            (
+                "to",
+                Cell::text(if entry.is_local { "local" } else { "broker" }),
+            ),
             ("tenant", entry.tenant.as_ref().into()),
             ("blocked key", entry.blocked_key.as_ref().into()),
             ("attempts", Number(entry.attempts.into())),

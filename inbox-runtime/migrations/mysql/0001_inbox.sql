@@ -26,6 +26,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
+-- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -35,6 +36,7 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     consumer_name   VARBINARY(255),
     message_id      VARBINARY(8000),
     tenant          VARBINARY(255),
+    caused_by       VARBINARY(510),
     message_type    TEXT,
     handler         TEXT,
     reason          VARCHAR(255) NOT NULL,
@@ -83,7 +85,7 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 -- `last_error` is why the row was last delayed, even if that cost no attempt.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
--- `parked` or `local` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
+-- `parked` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
 -- `recipients` lists the consumers that got a row for it, and `declined_by` those of them that do not take it.
 CREATE TABLE IF NOT EXISTS inbox_messages (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
@@ -109,6 +111,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     lost_leases     INT NOT NULL DEFAULT 0,
     created_at      DATETIME(6),
     rerun           TEXT,
+    caused_by       VARBINARY(510),
     origin          VARCHAR(16),
     origin_id       BIGINT,
     recipients      TEXT,
@@ -119,6 +122,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     KEY inbox_messages_claimed (status, claimed_at),
     KEY inbox_messages_order (ordering_key, consumer_name, status, id),
     KEY inbox_messages_origin (origin_id),
+    KEY inbox_messages_caused_by (caused_by),
     KEY inbox_messages_done_at (consumer_name, done_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
@@ -157,12 +161,14 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
 -- A resend sets `resent_at`. Until it ends, the status is `resending`, and `sent_at` is moved to `first_sent_at`.
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
+-- A row with `is_local` is not for the broker. The relay moves it to the messages table, so it is never `sent`.
 CREATE TABLE IF NOT EXISTS inbox_outbox (
     id               BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     message_id       VARBINARY(255) NOT NULL,
     tenant           VARBINARY(255),
     caused_by        VARBINARY(510),
     destination      TEXT NOT NULL,
+    is_local         INT NOT NULL DEFAULT 0,
     ordering_key     VARBINARY(255),
     headers          LONGTEXT NOT NULL,
     payload          LONGBLOB NOT NULL,
@@ -240,7 +246,7 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
 -- of its broker. The retention, the watermark and the standbys work like those of a consumer.
--- `destinations` is a JSON object with the destinations that are or were local, and the consumers of each.
+-- `destinations` is a JSON object with the subscriptions of each local destination.
 CREATE TABLE IF NOT EXISTS inbox_relay (
     id                  INT NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,

@@ -24,6 +24,7 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
+-- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
 CREATE TABLE inbox_dead_letters (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -33,6 +34,7 @@ CREATE TABLE inbox_dead_letters (
     consumer_name   TEXT,
     message_id      TEXT,
     tenant          TEXT,
+    caused_by       TEXT,
     message_type    TEXT,
     handler         TEXT,
     reason          TEXT NOT NULL,
@@ -82,7 +84,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 -- `last_error` is why the row was last delayed, even if that cost no attempt.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
--- `parked` or `local` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
+-- `parked` and a random number, or `replayed` and the id of a dead letter. If it has yet to be routed too,
 -- `recipients` lists the consumers that got a row for it, and `declined_by` those of them that do not take it.
 CREATE TABLE inbox_messages (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -108,6 +110,7 @@ CREATE TABLE inbox_messages (
     lost_leases     INTEGER NOT NULL DEFAULT 0,
     created_at      TEXT,
     rerun           TEXT,
+    caused_by       TEXT,
     origin          TEXT,
     origin_id       INTEGER,
     recipients      TEXT,
@@ -122,6 +125,7 @@ CREATE INDEX inbox_messages_order ON inbox_messages (consumer_name, ordering_key
 CREATE INDEX inbox_messages_done_at ON inbox_messages (consumer_name, done_at) WHERE done_at IS NOT NULL;
 CREATE INDEX inbox_messages_stopped ON inbox_messages (id) WHERE status = 'stopped';
 CREATE INDEX inbox_messages_origin ON inbox_messages (origin_id) WHERE origin_id IS NOT NULL;
+CREATE INDEX inbox_messages_caused_by ON inbox_messages (caused_by) WHERE caused_by IS NOT NULL;
 
 -- Named locks. A transaction takes one by locking its row.
 CREATE TABLE IF NOT EXISTS inbox_locks (
@@ -159,12 +163,14 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 -- A resend sets `resent_at`. Until it ends, the status is `resending`, and `sent_at` is moved to `first_sent_at`.
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
+-- A row with `is_local` is not for the broker. The relay moves it to the messages table, so it is never `sent`.
 CREATE TABLE inbox_outbox (
     id               INTEGER PRIMARY KEY AUTOINCREMENT,
     message_id       TEXT NOT NULL,
     tenant           TEXT,
     caused_by        TEXT,
     destination      TEXT NOT NULL,
+    is_local         INTEGER NOT NULL DEFAULT 0,
     ordering_key     TEXT,
     headers          TEXT NOT NULL,
     payload          BLOB NOT NULL,
@@ -242,7 +248,7 @@ CREATE TABLE inbox_consumers (
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
 -- of its broker. The retention, the watermark and the standbys work like those of a consumer.
--- `destinations` is a JSON object with the destinations that are or were local, and the consumers of each.
+-- `destinations` is a JSON object with the subscriptions of each local destination.
 CREATE TABLE inbox_relay (
     id                  INTEGER NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,

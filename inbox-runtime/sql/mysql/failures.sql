@@ -16,15 +16,16 @@ ON DUPLICATE KEY UPDATE
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended. `status` comes last, because
 -- the server assigns from left to right.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
-    last_error)
+    last_error, caused_by)
 VALUES ($1, $2, $3, $4, $5, UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND, $7,
-    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $8 MICROSECOND, $9)
+    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $8 MICROSECOND, $9, $10)
 ON DUPLICATE KEY UPDATE
     source = IF(status IN ('done', 'dead', 'stopped'), VALUES(source), source),
     headers = IF(status IN ('done', 'dead', 'stopped'), VALUES(headers), headers),
     payload = IF(status IN ('done', 'dead', 'stopped'), VALUES(payload), payload),
     message_type = IF(status IN ('done', 'dead', 'stopped'), VALUES(message_type), message_type),
     created_at = IF(status IN ('done', 'dead', 'stopped'), VALUES(created_at), created_at),
+    caused_by = IF(status IN ('done', 'dead', 'stopped'), VALUES(caused_by), caused_by),
     stored_at = IF(status IN ('done', 'dead', 'stopped'), UTC_TIMESTAMP(6), stored_at),
     next_attempt_at = IF(status IN ('done', 'dead', 'stopped'), VALUES(next_attempt_at), next_attempt_at),
     claimed_at = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_at),
@@ -44,10 +45,11 @@ ON DUPLICATE KEY UPDATE
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun)
+    handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun,
+    caused_by)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $13 MICROSECOND,
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)),
-    $14, $15, $16)
+    $14, $15, $16, $17)
 ON DUPLICATE KEY UPDATE
     {dead_letters}.payload = IF({dead_letters}.headers IN ('erased', 'discarded'),
         VALUES(payload), {dead_letters}.payload),

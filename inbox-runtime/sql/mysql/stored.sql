@@ -15,7 +15,7 @@ WHERE consumer_name = $1 AND message_id IN ({ids});
 -- name: store
 -- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
+    ordering_key, caused_by, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
 VALUES {rows};
 
 -- name: store_row
@@ -38,7 +38,7 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', next_attempt_at),
     rerun,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at),
-    message_type, origin, origin_id, recipients, declined_by
+    message_type, caused_by, origin, origin_id, recipients, declined_by
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= UTC_TIMESTAMP(6)

@@ -3,6 +3,7 @@
 
 -- name: take_pending
 -- Reads the oldest new messages, with payloads of up to {small} bytes. One is ready unless its ordering key is blocked.
+-- {except} is empty, or a condition that skips the messages for the broker.
 -- The scan starts at the id $1.
 -- The status is a range so that only the index on (status, id) has this order. With `=`, the planner can choose the
 -- primary key and read the sent rows first: 707 pages instead of 3 for 50,000 of them.
@@ -12,20 +13,18 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, blocked_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready, tenant,
-    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
+        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
 FROM {outbox} AS taken
-WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sent'
+WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sent' {except}
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
 -- Reads scheduled and failed messages that are due. {since} is the condition at which the scan starts.
--- {except} is empty, or a condition that skips some destinations.
+-- {except} is empty, or a condition that skips some messages.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, blocked_key,
-    1 AS is_ready, tenant,
-    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
+    1 AS is_ready, tenant, is_local, caused_by
 FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
 ORDER BY next_attempt_at LIMIT {limit};
@@ -37,7 +36,7 @@ SELECT * FROM (
         (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
         length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= statement_timestamp())
-            THEN 1 ELSE 0 END AS is_ready, tenant
+            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
     FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;

@@ -16,13 +16,13 @@ WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
 -- name: store
 -- Stores new messages. The values are arrays, because the server takes longer to plan a list than to run it.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
-SELECT id, consumer, source, headers, payload, type, key, to_timestamp(created / 1e6), 0,
+    ordering_key, caused_by, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
+SELECT id, consumer, source, headers, payload, type, key, caused_by, to_timestamp(created / 1e6), 0,
     CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, statement_timestamp(), statement_timestamp(),
     timestamptz 'epoch' + due * interval '1 microsecond',
     GREATEST(statement_timestamp(), timestamptz 'epoch' + due * interval '1 microsecond')
-FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9)
-    AS new (id, consumer, source, headers, payload, type, key, due, created);
+FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
+    AS new (id, consumer, source, headers, payload, type, key, caused_by, due, created);
 
 -- name: lease_settings
 -- Runs before `advance` and `lease`, in their transaction. The statistics of a queue are always stale, so a plan must
@@ -101,7 +101,7 @@ RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), conver
         THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END,
     convert_to(rerun, 'UTF8'),
     (extract(epoch FROM created_at) * 1000000)::bigint,
-    convert_to(message_type, 'UTF8'),
+    convert_to(message_type, 'UTF8'), convert_to(caused_by, 'UTF8'),
     convert_to(origin, 'UTF8') AS origin, origin_id,
     convert_to(recipients, 'UTF8') AS recipients, convert_to(declined_by, 'UTF8') AS declined_by;
 

@@ -16,15 +16,16 @@ RETURNING attempts, starts;
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
-    last_error)
+    last_error, caused_by)
 VALUES ($1, $2, $3, $4, $5, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)), $7,
-    strftime('%Y-%m-%dT%H:%M:%fZ', $8 / 1e6, 'unixepoch'), $9)
+    strftime('%Y-%m-%dT%H:%M:%fZ', $8 / 1e6, 'unixepoch'), $9, $10)
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
     payload = excluded.payload,
     message_type = excluded.message_type,
     created_at = excluded.created_at,
+    caused_by = excluded.caused_by,
     stored_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     next_attempt_at = excluded.next_attempt_at,
     claimed_at = NULL,
@@ -45,11 +46,12 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun)
+    handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun,
+    caused_by)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, strftime('%Y-%m-%dT%H:%M:%fZ', $13 / 1e6, 'unixepoch'),
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
         strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
-    $14, $15, $16)
+    $14, $15, $16, $17)
 ON CONFLICT (entry_key) DO UPDATE SET
     payload = CASE WHEN {dead_letters}.headers IN ('erased', 'discarded')
         THEN excluded.payload ELSE {dead_letters}.payload END,

@@ -3,24 +3,23 @@
 
 -- name: take_pending
 -- Reads the oldest new messages, with payloads of up to {small} bytes. One is ready unless its ordering key is blocked.
+-- {except} is empty, or a condition that skips the messages for the broker.
 -- The status is a range so that only the index on (status, id) has this order.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready, tenant,
-    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
+        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
 FROM {outbox} AS taken
-WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent'
+WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent' {except}
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
--- Reads scheduled and failed messages that are due. {except} is empty, or a condition that skips some destinations.
+-- Reads scheduled and failed messages that are due. {except} is empty, or a condition that skips some messages.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
-    1 AS is_ready, tenant,
-    (SELECT 1 FROM {relay} WHERE id = 1 AND destinations IS NOT NULL) AS has_local
+    1 AS is_ready, tenant, is_local, caused_by
 FROM {outbox} AS taken
 WHERE next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE {except}
@@ -34,7 +33,7 @@ SELECT * FROM (
         length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
                 AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE)
-            THEN 1 ELSE 0 END AS is_ready, tenant
+            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
     FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;

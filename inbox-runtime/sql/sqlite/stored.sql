@@ -15,7 +15,7 @@ WHERE consumer_name = $1 AND message_id IN ({ids});
 -- name: store
 -- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
+    ordering_key, caused_by, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
 VALUES {rows};
 
 -- name: store_row
@@ -39,7 +39,7 @@ SELECT id, message_id, source, headers, ordering_key, payload,
     0,
     rerun,
     CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000,
-    message_type, origin, origin_id, recipients, declined_by
+    message_type, caused_by, origin, origin_id, recipients, declined_by
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')

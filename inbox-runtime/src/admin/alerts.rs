@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError, TableStats};
 use crate::db::{
-    InboxDatabase, OutboxSize, StatisticsRows, StoredMessage, Timestamped, Unfinished,
+    Destinations, InboxDatabase, OutboxSize, StatisticsRows, StoredMessage, Timestamped, Unfinished,
 };
 use crate::maintenance::reports::ProcessReport;
 use crate::maintenance::{is_same_queue, nodes, partitions};
@@ -90,8 +90,8 @@ impl<Db: InboxDatabase> Admin<Db> {
         }
         // Without a relay, a resend never fails, so the lag does not show it.
         if unfinished.outbox.resending > 0 && !running.iter().any(|report| report.has_relay) {
-            let detail =
-                "a resend is waiting for a relay; start one, or run `inbox outbox cancel-resend`";
+            let detail = "a resend is waiting for a relay with a publisher; start one, or run \
+                `inbox outbox cancel-resend`";
             let kind = AlertKind::OutboxBehind;
             alerts.push(Alert::new(
                 kind,
@@ -166,7 +166,12 @@ impl<Db: InboxDatabase> Admin<Db> {
                     .await?
             {
                 let since = Some(message.entry.next_attempt_at);
-                if let Some(detail) = unmatched(&message, running) {
+                if let Some(mut detail) = unmatched(&message, running) {
+                    detail.extend(unsubscribing(
+                        &message,
+                        running,
+                        &self.destinations().await?,
+                    ));
                     raise(AlertKind::MessageUnmatched, since, detail);
                 } else if !found.is_advancing || running.is_empty() {
                     // A backlog that moves is left to `Behind`, but that alert needs reports.
@@ -296,6 +301,17 @@ fn unmatched(message: &StoredMessage, running: &[&ProcessReport]) -> Option<Stri
     }
     let type_name = message.message_type.as_deref().unwrap_or_default();
     let mut types = own.iter().flat_map(|it| &it.types);
+    let what = format!(
+        "no running handler of `{consumer}` takes its waiting messages from the source `{source}` with the type \
+         {type_name:?}; start a version that does"
+    );
+    if own.is_empty() && !message.steps.is_empty() {
+        return Some(format!(
+            "{what}; message {id} has begun a step that another consumer would repeat, so otherwise check its effects \
+             and run `inbox waiting dead-letter {id}`",
+            id = message.entry.id
+        ));
+    }
     let change = if own.is_empty() {
         "--to-consumer NAME".to_owned()
     } else if types.any(|(of, _)| of == source) {
@@ -307,17 +323,32 @@ fn unmatched(message: &StoredMessage, running: &[&ProcessReport]) -> Option<Stri
     } else {
         "--to-source NAME".to_owned()
     };
-    let if_retired = match message.is_local() {
-        true => format!(
-            "; if it was retired, run `inbox outbox unsubscribe {} {consumer}`",
-            shell_word(source)
-        ),
+    Some(format!(
+        "{what}, or if that handler has moved, run `inbox waiting reassign --consumer {consumer} --source {} {change}`",
+        shell_word(source)
+    ))
+}
+
+/// Says how to end the local subscription that brings more messages like this unmatched one, if there is one.
+fn unsubscribing(
+    message: &StoredMessage,
+    running: &[&ProcessReport],
+    destinations: &Destinations,
+) -> Option<String> {
+    let (consumer, source) = (&message.entry.consumer, &message.source);
+    let subscription = destinations.get(source)?.get(consumer)?;
+    let selecting = subscription.selecting(message.message_type.as_deref())?;
+    let all = running.iter().flat_map(|report| &report.leases);
+    let mut types = all
+        .filter(|it| it.consumer == *consumer)
+        .flat_map(|it| &it.types);
+    let option = match types.any(|(of, _)| of == source) {
+        true => format!(" --type {}", shell_word(selecting)),
         false => String::new(),
     };
     Some(format!(
-        "no running handler of `{consumer}` takes its waiting messages from the source `{source}` with the type \
-         {type_name:?}; start a version that does, or if that handler has moved, run `inbox waiting reassign \
-         --consumer {consumer} --source {} {change}`{if_retired}",
+        "; if it was retired, run `inbox outbox unsubscribe {} {consumer}{option}`, and then `inbox waiting \
+         dead-letter` for the messages that still wait",
         shell_word(source)
     ))
 }

@@ -33,17 +33,18 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Permanently erases the data of finished messages, and returns the number of rows changed.
     ///
     /// This removes their payloads, headers, error texts, step results and saved responses, and the payloads and
-    /// headers of the messages that they published. Claims stay, so a copy is still a duplicate. An erased message
-    /// cannot be replayed. See [Finding and erasing messages](crate::guide::finding) for the data that remains.
+    /// headers of the messages that they published, local or not. Claims stay, so a copy is still a duplicate. An
+    /// erased message cannot be replayed. See [Finding and erasing messages](crate::guide::finding) for the data that
+    /// remains.
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Ids without a tenant select the messages of every tenant.
     /// It also needs [`all_consumers`](Filter::all_consumers), because no consumer may keep a copy of erased data.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::Unfinished`], and erases nothing, if a selected message is waiting, running, unsent or an
-    /// open dead letter. If a message arrives or is replayed during the call, the call may stop partway with that error
-    /// or [`AdminError::Busy`]. It is safe to repeat.
+    /// Returns [`AdminError::Unfinished`], and erases nothing, if a selected message or one that it published is
+    /// waiting, running, unsent or an open dead letter. If a message arrives or is replayed during the call, the call
+    /// may stop partway with that error or [`AdminError::Busy`]. It is safe to repeat.
     ///
     /// Also returns an error if the filter is incomplete or has an unsupported condition, or if a statement fails.
     ///

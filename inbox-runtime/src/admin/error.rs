@@ -166,9 +166,10 @@ pub enum AdminError {
         /// The kind of message that the action needs, for example "dead letter".
         wanted: &'static str,
     },
-    /// No inbox has ever declared the destination as local.
+    /// No consumer has ever subscribed to a local destination with this name.
     #[error(
-        "the destination {destination:?} has never been local; pass the name of a `SourceConfig::local()`"
+        "no consumer has subscribed to {destination:?} as a local destination; pass the name of a \
+         `SourceConfig::local()`"
     )]
     NotLocal {
         /// The requested destination.

@@ -7,6 +7,8 @@ use crate::db::{InboxDatabase, MessageRecord, Search};
 impl<Db: InboxDatabase> Admin<Db> {
     /// Returns what happened to a message in each consumer, sorted by tenant, message id and time.
     ///
+    /// The result includes the local messages that it published, under their own ids.
+    ///
     /// The filter needs `message_ids`, `tenant`, or both. Its `limit` applies to each table, and defaults to 50.
     ///
     /// An empty result means that the message has not arrived, was dropped or forgotten, or is older than the retention

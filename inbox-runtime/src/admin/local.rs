@@ -1,17 +1,22 @@
-//! The public methods that change the record of a local destination.
+//! Reads and ends the subscriptions to local destinations.
 
-use super::{AdminError, Outbox};
-use crate::db::{Destination, InboxDatabase};
+use super::{Admin, AdminError, Outbox};
+use crate::db::{Destinations, InboxDatabase, RelayRow, RelayRows};
 
 impl<Db: InboxDatabase> Outbox<Db> {
-    /// Moves a [local destination](crate::guide::outbox#without-a-broker) to the broker, or back if `is_local` is set.
+    /// Ends a consumer's subscription to a [local destination](crate::guide::outbox#without-a-broker), or to one type.
     ///
-    /// Every relay follows from its next round. Messages that were already delivered stay where they are. Returns
-    /// `false` if the destination was already there. `by` is the operator's name for the audit log.
+    /// Nothing else ends a subscription, so that a rollback loses no message. The consumer's waiting messages stay.
+    ///
+    /// The type `*` names the subscription of a handler without `on`. If `message_type` is only
+    /// [ignored](crate::InboxBuilder::ignore), that ends instead.
+    ///
+    /// A process that still has the handler subscribes again within a minute, but **it misses the messages in
+    /// between**. Returns `false` if there was no such subscription. `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
-    /// Returns an error if no inbox has ever declared the destination as local, or if a statement fails.
+    /// Returns an error if no consumer has ever subscribed to the destination, or if a statement fails.
     ///
     /// # Examples
     ///
@@ -19,76 +24,52 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.outbox().set_local("receipts", false, "ada").await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn set_local(
-        &self,
-        destination: &str,
-        is_local: bool,
-        by: &str,
-    ) -> Result<bool, AdminError> {
-        let direction = if is_local { "back from" } else { "to" };
-        let action = format!("move the destination `{destination}` {direction} the broker");
-        self.change_destination(destination, by, action, &|recorded| {
-            std::mem::replace(&mut recorded.is_local, is_local) != is_local
-        })
-        .await
-    }
-
-    /// Stops delivering the messages of a local destination to a retired consumer. Its waiting messages stay.
-    ///
-    /// A process that still runs the consumer subscribes it again within a minute, but **it misses the messages in
-    /// between**. Returns `false` if it was not subscribed. `by` is the operator's name for the audit log.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if no inbox has ever declared the destination as local, or if a statement fails.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # use inbox_runtime::admin::{Admin, AdminError};
-    /// # use inbox_runtime::InboxDatabase;
-    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.outbox().unsubscribe("receipts", "fax", "ada").await?;
+    /// admin.outbox().unsubscribe("receipts", "fax", None, "ada").await?;
+    /// admin.outbox().unsubscribe("receipts", "mail", Some("Refunded"), "ada").await?;
     /// # Ok(()) }
     /// ```
     pub async fn unsubscribe(
         &self,
         destination: &str,
         consumer: &str,
+        message_type: Option<&str>,
         by: &str,
     ) -> Result<bool, AdminError> {
-        let action = format!("unsubscribe `{consumer}` from the destination `{destination}`");
-        self.change_destination(destination, by, action, &|recorded| {
-            recorded.consumers.remove(consumer).is_some()
-        })
-        .await
-    }
-
-    async fn change_destination(
-        &self,
-        name: &str,
-        by: &str,
-        action: String,
-        change: &(dyn Fn(&mut Destination) -> bool + Sync),
-    ) -> Result<bool, AdminError> {
+        let remove = move |record: &mut RelayRow| {
+            let subscribers = record.destinations.get_mut(destination)?;
+            let (Some(name), Some(own)) = (message_type, subscribers.get_mut(consumer)) else {
+                return Some(subscribers.remove(consumer).is_some());
+            };
+            let was_recorded = own.remove_type(name);
+            if !own.has_types() {
+                subscribers.remove(consumer);
+            }
+            Some(was_recorded)
+        };
         let work = async {
             let writing = self.admin.write("the outbox", move |session, _| {
-                Box::pin(async move {
-                    session
-                        .relay()
-                        .update(|record| record.destinations.get_mut(name).map(change))
-                        .await
-                })
+                Box::pin(async move { session.relay().update(remove).await })
             });
             writing.await?.ok_or_else(|| AdminError::NotLocal {
-                destination: name.to_owned(),
+                destination: destination.to_owned(),
             })
         };
+        let of_type = message_type.map(|name| format!("the type {name:?} of "));
+        let action = format!(
+            "unsubscribe `{consumer}` from {}the destination `{destination}`",
+            of_type.unwrap_or_default()
+        );
         self.admin
             .audited(by, action, work, |_| "done".to_owned())
             .await
+    }
+}
+
+impl<Db: InboxDatabase> Admin<Db> {
+    pub(super) async fn destinations(&self) -> Result<Destinations, AdminError> {
+        let reading = self.read(|conn, statements| {
+            Box::pin(async move { RelayRows::<Db>::new(conn, *statements).get().await })
+        });
+        Ok(reading.await?.destinations)
     }
 }

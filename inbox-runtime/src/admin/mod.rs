@@ -49,7 +49,7 @@ pub use status::{ProcessState, ProcessStatus, Status};
 pub use crate::db::{
     AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterId, DeadLetterReason,
     DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId, OutboxSize, OutboxState,
-    Partition, Reassignment, RecordKind, ReplayRecord, ReplayRequest, ResendReport,
+    Partition, ReassignReport, Reassignment, RecordKind, ReplayRecord, ReplayRequest, ResendReport,
     StoredDeadLetter, StoredEntry, StoredMessage, Unfinished, UnknownReason, WaitingEntry,
     WaitingId, WaitingState,
 };

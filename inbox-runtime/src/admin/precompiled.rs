@@ -82,9 +82,8 @@ pub(crate) fn call_all<'a, Db: InboxDatabase>(
         outbox.reset_retention(text).await?;
         outbox.retry(id, text).await?;
         outbox.retry_all(text).await?;
-        outbox.set_local(text, true, text).await?;
         outbox.size().await?;
-        outbox.unsubscribe(text, text, text).await?;
+        outbox.unsubscribe(text, text, None, text).await?;
         Ok(())
     }
     .boxed()

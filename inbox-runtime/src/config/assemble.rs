@@ -41,7 +41,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let concurrency = NonZeroUsize::new(config.concurrency())?;
     let session_limits = config.session_limits();
     let consumers = config.consumers();
-    let has_relay = config.has_relay();
+    let (has_relay, has_publisher) = (config.has_relay(), !config.publishers.is_empty());
     let table = config.routing_table();
     let first_uses = Vec::from_iter(consumers.iter().map(|name| FirstUse::new(name, &table)));
     let records = ConsumerRecords::new(
@@ -49,7 +49,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         config.has_final_id_rules,
         &config.settings.retention,
         &config.durability.required(),
-        has_relay,
+        has_publisher,
         config.destinations(),
     );
     let alerts = Alerts::default();
@@ -137,7 +137,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         session_config,
         exclusive: [Exclusive::default(), Exclusive::default()],
         published: Notify::new(),
-        without_relay: relay.is_none().then(Once::new),
+        without_publisher: (!has_publisher).then(Once::new),
         monitor,
         clock,
         traces: config.traces,
@@ -203,6 +203,7 @@ fn route<Db: InboxDatabase>(
     let unrouted = Arc::new(Counters::new(alerts.about(Subject::source(name))));
     Route {
         source: name.to_owned(),
+        is_local: source.is_local,
         system: broker.map_or("inbox", |broker| broker.system()),
         capabilities: Capabilities::new(),
         format: source.format.clone(),

@@ -21,7 +21,7 @@ use crate::maintenance::{
 };
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
-use crate::settings::{Retention, SourceConfig};
+use crate::settings::SourceConfig;
 use crate::task::timeout;
 
 /// How long a broker may take to report its settings before the inbox is built without them.
@@ -65,11 +65,10 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             Err(problem) => problems.push(problem),
         }
     }
-    let retention = &config.settings.retention;
     let mut inspections = Vec::new();
     for (name, source) in config.all_sources() {
         let checks = source_checks(&config, name, source, inspection.as_ref().ok());
-        inspections.push(async { (inspect_broker(source, &checks, retention).await, checks) });
+        inspections.push(async { (inspect_broker(source, &checks).await, checks) });
     }
     let mut inspected = join_all(inspections).await;
     for (info, checks) in &mut inspected {
@@ -88,7 +87,6 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                 namespace,
                 config.tenant_header(),
                 config.publishers.first().cloned(),
-                config.local_sources().map(str::to_owned).collect(),
                 inspection.max_payload.0,
                 config.settings.listen_notify,
             );
@@ -239,16 +237,9 @@ fn source_checks<Db: InboxDatabase>(
 }
 
 /// Returns the broker's settings, or the source's default capabilities if the broker is unavailable.
-async fn inspect_broker(
-    source: &SourceConfig,
-    checks: &SourceChecks,
-    retention: &Retention,
-) -> BrokerInfo {
+async fn inspect_broker(source: &SourceConfig, checks: &SourceChecks) -> BrokerInfo {
     let Some(source) = &source.broker else {
-        return BrokerInfo::new(match source.is_local {
-            true => local_capabilities(retention),
-            false => Capabilities::new(),
-        });
+        return BrokerInfo::new(Capabilities::new().redelivers_in_order(source.is_local));
     };
     // These problems are already reported, and the broker's address may be one of them.
     if !source.problems().is_empty() {
@@ -261,18 +252,6 @@ async fn inspect_broker(
     };
     let why = format!("they cannot be read yet ({why}); the source stays closed until then");
     BrokerInfo::new(source.capabilities()).not_checked("the broker's settings", &why)
-}
-
-/// An operator can resend a local message for as long as the outbox keeps it, so its claim must last longer.
-fn local_capabilities(retention: &Retention) -> Capabilities {
-    let capabilities = Capabilities::new().redelivers_in_order(true);
-    if retention.processed == Retention::forever().processed {
-        return capabilities;
-    }
-    capabilities
-        .redelivery_window(retention.sent)
-        .redelivery_setting("Retention::sent")
-        .redelivery_remedy("shorten `Retention::sent`")
 }
 
 /// The error returned by [`InboxBuilder::build`](crate::InboxBuilder::build). It lists every problem that was found.

@@ -1,12 +1,12 @@
 //! Derives the routing table from the configuration.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use inbox_core::__internal::HandlerSpec;
-use inbox_core::adapter::Peer;
 
 use super::values::{Config, identifies_for};
-use crate::db::{Destination, Destinations, InboxDatabase};
+use crate::db::{Destinations, InboxDatabase};
+use crate::process::listens_to;
 use crate::settings::{IdRule, RoutingEntry, Subscription};
 
 impl<Db: InboxDatabase> Config<Db> {
@@ -16,20 +16,17 @@ impl<Db: InboxDatabase> Config<Db> {
             .collect()
     }
 
-    /// Returns the sources that are local, and those of brokers, which may be local in another version.
+    /// Returns the subscriptions to the local sources.
     pub(super) fn destinations(&self) -> Destinations {
         let mut all = Destinations::new();
-        for (name, source) in self.all_sources() {
-            if source.is_local || source.peer() == Some(Peer::Broker) {
-                let mut destination = Destination {
-                    is_local: source.is_local,
-                    consumers: BTreeMap::new(),
-                };
-                for spec in self.specs().filter(|it| identifies_for(it, name, source)) {
-                    let types = destination.consumers.entry(spec.consumer.to_owned());
-                    types.or_default().add(spec.on);
-                }
-                all.insert(name.to_owned(), destination);
+        for name in self.local_sources() {
+            for spec in self.specs().filter(|spec| listens_to(spec, name)) {
+                let subscribers = all.entry(name.to_owned()).or_default();
+                let own = subscribers.entry(spec.consumer.to_owned()).or_default();
+                own.add_types(spec.on, spec.order_by.is_some());
+                own.ignored.clone_from(&self.ignored);
+                own.has_created_at = spec.created_at.is_some();
+                own.dead_letters_collisions = self.settings.dead_letter_collisions;
             }
         }
         all

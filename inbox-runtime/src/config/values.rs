@@ -9,6 +9,7 @@ use inbox_core::Place;
 use inbox_core::adapter::Publisher;
 use inbox_core::extract::Requirements;
 use inbox_core::middleware::Middleware;
+use inbox_core::outbox::TENANT_ID;
 use inbox_core::schema::Tables;
 use indexmap::IndexMap;
 use sqlx::Pool;
@@ -149,6 +150,10 @@ impl<Db: InboxDatabase> Config<Db> {
 
     /// Returns the place of a source's tenants, if it has any.
     pub(super) fn tenant_of<'a>(&'a self, source: &'a SourceConfig) -> Option<&'a Place> {
+        static OF_LOCAL: Place = Place::header(TENANT_ID);
+        if source.is_local {
+            return Some(&OF_LOCAL);
+        }
         source.tenant.as_ref().unwrap_or(&self.tenant).as_ref()
     }
 

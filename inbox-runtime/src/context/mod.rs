@@ -11,7 +11,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::__internal::{Mode, StateMap};
+use inbox_core::__internal::{Mode, Published, StateMap};
 use sqlx::Pool;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::sync::CancellationToken;
@@ -52,8 +52,8 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) exclusive: [Exclusive; 2],
     /// Wakes the relay when a transaction that wrote to the outbox has committed.
     pub(crate) published: Notify,
-    /// `Some` if there is no relay. Guards the warning about that.
-    pub(crate) without_relay: Option<Once>,
+    /// `Some` if the inbox cannot send to a broker. Guards the warning about that.
+    pub(crate) without_publisher: Option<Once>,
 
     pub(crate) clock: Clock,
     pub(crate) monitor: Monitor,
@@ -126,17 +126,19 @@ impl<Db: InboxDatabase> Context<Db> {
         self.settings.dead_letter_collisions && !self.varying_sources.contains(source)
     }
 
-    /// Records that a handler has committed messages to the outbox.
-    pub(crate) fn record_published(&self) {
-        match &self.without_relay {
-            None => self.published.notify_one(),
-            Some(once) => once.call_once(|| {
+    /// Wakes the relay for the messages that a handler has committed.
+    pub(crate) fn record_published(&self, published: Published) {
+        match (published, &self.without_publisher) {
+            (Published::Nothing, _) => return,
+            (Published::ForBroker, Some(once)) => once.call_once(|| {
                 tracing::warn!(
-                    "a handler published a message, but this inbox has no relay; add `.relay(publisher)` unless \
-                     another process has one"
+                    "a handler published a message, but this inbox has no relay to a broker; add \
+                     `.relay(publisher)` unless another process has one, or publish with `.local()`"
                 );
             }),
+            _ => {}
         }
+        self.published.notify_one();
     }
 
     /// Returns the lock for running a message exclusively. Each mode has its own, so that an inline handler never waits

@@ -86,7 +86,7 @@ pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
 pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 #[cfg(feature = "admin")]
-pub use tables::stored::{BlockedKey, Reassignment, ReplayRecord, ReplayRequest};
+pub use tables::stored::{BlockedKey, ReassignReport, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
     FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
     StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
@@ -103,7 +103,7 @@ pub use values::dead_letter::{
     StoredDeadLetter, UnknownReason,
 };
 pub use values::failure_text::FailureText;
-pub(crate) use values::local::{Destination, Destinations, TakenTypes};
+pub(crate) use values::local::{Destinations, LocalSubscription, Subscribers};
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};

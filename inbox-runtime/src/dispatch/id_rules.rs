@@ -161,13 +161,19 @@ fn fingerprint(configured: &Rules) -> String {
 
 /// Returns the recorded rules under which a message of `entry` may have been claimed with another id.
 fn replaced_by(entry: &RoutingEntry, configured: &Rules, recorded: &Rules) -> Vec<RoutingEntry> {
-    let is_known = recorded.iter().any(|old| same_source(old, entry));
+    // A message is either local or sent to the broker, so neither kind of rule can meet a message of the other.
+    let recorded = || {
+        recorded
+            .iter()
+            .filter(|it| it.is_local() == entry.is_local())
+    };
+    let is_known = recorded().any(|old| same_source(old, entry));
     // A new source may be the new name of one that this process no longer has.
     let is_predecessor = |old: &&RoutingEntry| match is_known {
         true => same_source(old, entry),
         false => !configured.iter().any(|new| same_source(new, old)),
     };
-    let predecessors = Vec::from_iter(recorded.iter().filter(is_predecessor));
+    let predecessors = Vec::from_iter(recorded().filter(is_predecessor));
     let has_other_successor = |old: &RoutingEntry| {
         let mut others = configured.iter().filter(|new| !same_source(new, entry));
         others.any(|new| {
@@ -323,6 +329,8 @@ mod tests {
             ("eu Paid a, eu Paid b", "eu * b"),
             ("eu * a", "direct * a"),
             ("direct * a", "direct * a, eu * b"),
+            ("eu * published", "eu * a"),
+            ("eu * a", "eu * published"),
         ] {
             assert!(
                 !is_change(recorded, configured),
@@ -343,6 +351,7 @@ mod tests {
             ("direct * a", "eu * b"),
             ("eu * a eu", "direct * a"),
             ("eu * a", "direct * b"),
+            ("eu * a, eu * published", "eu * b"),
         ] {
             assert!(
                 is_change(recorded, configured),

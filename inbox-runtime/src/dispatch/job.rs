@@ -158,8 +158,7 @@ impl<Db: InboxDatabase> Job<Db> {
     }
 
     fn blocks_ordering_key(&self) -> bool {
-        let identified = self.row().filter(|row| row.unidentified.is_none());
-        let Some(row) = identified.filter(|row| row.ordering_key.is_some()) else {
+        let Some(row) = self.row().filter(|row| row.ordering_key.is_some()) else {
             return false;
         };
         let asks_to = |handler: &Arc<Registered<Db>>| {

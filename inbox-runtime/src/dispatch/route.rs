@@ -36,6 +36,7 @@ pub(crate) struct Subscriber<Db: InboxDatabase> {
 
 pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) source: String,
+    pub(crate) is_local: bool,
     pub(crate) system: &'static str,
     pub(crate) capabilities: Capabilities,
     pub(crate) format: Format,
@@ -67,6 +68,7 @@ impl<Db: InboxDatabase> Route<Db> {
     pub(crate) fn with(&self, capabilities: Capabilities) -> Self {
         Self {
             source: self.source.clone(),
+            is_local: self.is_local,
             system: self.system,
             capabilities,
             format: self.format.clone(),
@@ -174,9 +176,12 @@ impl<Db: InboxDatabase> Route<Db> {
         }
     }
 
-    /// Returns the message's tenant, or `None` if this source has no tenants.
+    /// Returns the message's tenant, or `None` if this source has no tenants. A local message need not have one.
     pub(super) fn tenant_of(&self, envelope: &Envelope) -> Result<Option<Tenant>, InvalidTenant> {
         let place = self.tenant.as_ref();
-        place.map(|place| envelope.tenant_in(place)).transpose()
+        match place.map(|place| envelope.tenant_in(place)) {
+            Some(Err(_)) if self.is_local => Ok(None),
+            tenant => tenant.transpose(),
+        }
     }
 }

@@ -85,6 +85,11 @@ fn parts_of_row<Db: InboxDatabase>(
     let type_name = received.content().message_type();
     let takers = || route.subscribers_of(type_name.as_deref());
     let own = takers().find(|it| it.handler.spec.consumer == row.consumer);
+    // The relay that routed a local message may be in another process.
+    if let Some(own) = own.filter(|_| route.is_local && !row.is_retry) {
+        own.handler
+            .count_delivery(&route.source, type_name.as_deref());
+    }
     let mut parts = Parts::from_iter(own.cloned().map(Ok));
     // The recipients change if only others take the message, or if a consumer was added since it got its rows.
     if let Some(recipients) = row.recipients()

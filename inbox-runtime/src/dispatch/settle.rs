@@ -21,6 +21,7 @@ use super::wait::{DeliveryFacts, Wait, wait_for, wait_for_breaker};
 use crate::barrier::Records;
 use crate::context::{Context, SessionPurpose};
 use crate::db::{InboxDatabase, Server};
+use crate::log_limit::log_limited;
 use crate::observe::FailPoint;
 use crate::process::{
     Cause, Connection, Fault, Finished, Invalid, Outcome, Retry, Revocable as _,
@@ -105,7 +106,9 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             if cx.barrier.is_replicated(Records::Own, server, limit).await {
                 return ack(&cx, &mut jobs).await;
             }
-            tracing::warn!(
+            log_limited!(
+                warn,
+                (),
                 deliveries = jobs.len(),
                 "the standbys did not confirm a commit; its messages will be retried"
             );
@@ -229,8 +232,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             .subscribers_of(type_name.as_deref())
             .map(|it| it.handler.spec.consumer)
             .collect();
-        let (source, type_name) = (&job.route.source, type_name.as_deref());
-        route_row(&mut self.conn, row, source, type_name, &takers).await
+        route_row(&mut self.conn, row, &takers).await
     }
 }
 
@@ -324,7 +326,9 @@ async fn send(source: &str, settle: &dyn Settle, dispositions: Vec<(SettleToken,
     for result in &results {
         match result {
             Ok(()) => tracing::trace!(source, "settled"),
-            Err(error) => tracing::warn!(
+            Err(error) => log_limited!(
+                warn,
+                source,
                 source,
                 error = error as &dyn std::error::Error,
                 "a delivery was not settled; it will be redelivered"
@@ -332,7 +336,9 @@ async fn send(source: &str, settle: &dyn Settle, dispositions: Vec<(SettleToken,
         }
     }
     if results.len() < sent {
-        tracing::warn!(
+        log_limited!(
+            warn,
+            source,
             source,
             deliveries = sent - results.len(),
             "the broker did not confirm an ack or nack; the messages may be redelivered"

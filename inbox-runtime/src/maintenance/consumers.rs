@@ -8,9 +8,9 @@ use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
 use indexmap::IndexMap;
 
-use super::relay::DeclaredRelay;
+use super::partitions;
+use super::relay::{DeclaredRelay, subscribe};
 use super::reports::ProcessReport;
-use super::{local, partitions};
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{
@@ -18,6 +18,7 @@ use crate::db::{
     ReportRows, Standbys, period_start,
 };
 use crate::dispatch::IdChange;
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::format_duration;
@@ -62,8 +63,7 @@ impl From<sqlx::Error> for NotRegistered {
 pub(crate) struct ConsumerRecords {
     by_name: BTreeMap<String, Declared>,
     relay: Option<DeclaredRelay>,
-    /// The sources that a destination of the outbox can feed.
-    sources: Destinations,
+    local: Destinations,
     /// Whether the last attempt to update the rows succeeded.
     is_written: bool,
 }
@@ -74,8 +74,8 @@ impl ConsumerRecords {
         has_final_id_rules: bool,
         retention: &Retention,
         standbys: &Standbys,
-        has_relay: bool,
-        sources: Destinations,
+        has_publisher: bool,
+        local: Destinations,
     ) -> Self {
         let whole_seconds = |time: Duration| Some(Duration::from_secs(time.as_secs()));
         let mut all = BTreeMap::<_, Declared>::new();
@@ -99,11 +99,11 @@ impl ConsumerRecords {
         }
         Self {
             by_name: all,
-            relay: has_relay.then(|| DeclaredRelay {
+            relay: has_publisher.then(|| DeclaredRelay {
                 retention: whole_seconds(retention.sent),
                 standbys: standbys.clone(),
             }),
-            sources,
+            local,
             is_written: false,
         }
     }
@@ -123,7 +123,7 @@ impl ConsumerRecords {
         }
         self.check_ids(&rows)?;
         // Relays must know these consumers before this process publishes a message for them.
-        local::record(cx, &self.sources, &rows).boxed().await?;
+        subscribe(cx, &self.local).boxed().await?;
         // Other processes must know about the standbys before this one commits a message.
         let can_wait = self.by_name.values().all(|it| it.standbys.is_empty())
             && self.relay.as_ref().is_none_or(|it| it.standbys.is_empty());
@@ -265,7 +265,13 @@ impl ConsumerRecords {
             };
             if let Err(error) = created {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(consumer, error, "partitions could not be created");
+                log_limited!(
+                    warn,
+                    consumer,
+                    consumer,
+                    error,
+                    "partitions could not be created"
+                );
             }
             match partitions::problems(pool, statements, consumer).await {
                 Ok(problems) => {
@@ -273,7 +279,9 @@ impl ConsumerRecords {
                         update_alert(&cx.monitor, consumer, kind, detail);
                     }
                 }
-                Err(error) => tracing::warn!(consumer, %error, "partitions could not be checked"),
+                Err(error) => {
+                    log_limited!(warn, consumer, consumer, %error, "partitions could not be checked")
+                }
             }
         }
     }
@@ -303,7 +311,7 @@ impl ConsumerRecords {
                     let detail = untimed.swap_remove(name);
                     update_alert(&cx.monitor, name, AlertKind::CreatedAtMissing, detail);
                 }
-                local::record(&cx, &self.sources, &rows).boxed().await?;
+                subscribe(&cx, &self.local).boxed().await?;
                 self.write(&cx, &mut rows, false).await?;
                 self.create_partitions(&cx, &rows).await;
                 Ok::<_, sqlx::Error>(())

@@ -6,7 +6,6 @@ pub(crate) mod estimate;
 pub(crate) mod fleet;
 pub(crate) mod history;
 mod inspect;
-mod local;
 mod migrate;
 mod namespace;
 pub(crate) mod nodes;

@@ -10,10 +10,10 @@ use sqlx::Pool;
 use super::broker_name::BrokerName;
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
-use crate::db::{InboxDatabase, RelayRow, RelayRows, Standbys};
+use crate::db::{Destinations, InboxDatabase, RelayRow, RelayRows, Standbys};
 use crate::wording::list;
 
-/// The values that a process with a relay records.
+/// The values that a process with a publisher records.
 pub(super) struct DeclaredRelay {
     pub(super) retention: Option<Duration>,
     pub(super) standbys: Standbys,
@@ -40,6 +40,32 @@ impl DeclaredRelay {
             ..record.clone()
         }
     }
+}
+
+/// Adds the subscriptions of this process to the record, unless it has them already.
+pub(super) async fn subscribe<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    own: &Destinations,
+) -> sqlx::Result<()> {
+    if own.is_empty() {
+        return Ok(());
+    }
+    let merge = |record: &mut RelayRow| {
+        for (name, subscribers) in own {
+            let recorded = record.destinations.entry(name.clone()).or_default();
+            for (consumer, subscription) in subscribers {
+                let recorded = recorded.entry(consumer.clone()).or_default();
+                recorded.merge(subscription);
+            }
+        }
+    };
+    let before = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
+    let mut merged = before.clone();
+    merge(&mut merged);
+    if merged != before {
+        update_record(cx, merge).await?;
+    }
+    Ok(())
 }
 
 /// Returns whether this name is already recorded, or a startup problem if the outbox belongs to another broker.
@@ -72,7 +98,7 @@ pub(crate) async fn record_broker<Db: InboxDatabase>(
     compare(writing.await, name, cli_options).map(drop)
 }
 
-pub(super) async fn read_record<Db: InboxDatabase>(
+async fn read_record<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
 ) -> sqlx::Result<RelayRow> {
@@ -82,7 +108,7 @@ pub(super) async fn read_record<Db: InboxDatabase>(
     with_timeout(STATEMENT_LIMIT, "reading the outbox's record", reading).await
 }
 
-pub(super) async fn update_record<Db: InboxDatabase, T: Send>(
+async fn update_record<Db: InboxDatabase, T: Send>(
     cx: &Context<Db>,
     change: impl FnOnce(&mut RelayRow) -> T + Send,
 ) -> sqlx::Result<T> {

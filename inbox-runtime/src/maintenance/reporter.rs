@@ -22,6 +22,7 @@ use super::snapshot::Snapshot;
 use crate::connection::{Checkout, read, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Subscriptions, read_expiries};
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Condition, Counts, HAS_METRICS, Subject, record_table_stats};
 use crate::process::Registered;
 use crate::task::timeout;
@@ -173,7 +174,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .map(|(name, condition)| (name.clone(), *condition == Condition::Up))
                 .collect(),
             namespace: Some(self.cx.session_config.namespace().to_owned()),
-            has_relay: self.cx.monitor.relay().is_some(),
+            has_relay: self.cx.without_publisher.is_none(),
             alerts: health.alerts,
             ..report
         }
@@ -324,7 +325,9 @@ fn log<Db: InboxDatabase>(error: &sqlx::Error) {
         ErrorClass::Transient | ErrorClass::Outage | ErrorClass::Connection => {
             tracing::debug!(error, "no report could be written");
         }
-        _ => tracing::warn!(
+        _ => log_limited!(
+            warn,
+            (),
             error,
             "no report could be written, so operators do not see this process"
         ),

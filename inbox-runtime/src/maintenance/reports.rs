@@ -22,6 +22,7 @@ pub(crate) struct ProcessReport {
     /// Whether each source is up.
     pub(crate) sources: IndexMap<String, bool>,
     pub(crate) namespace: Option<String>,
+    /// Whether the process sends to a broker.
     pub(crate) has_relay: bool,
     /// `None` if the process does not purge.
     pub(crate) purge_interval: Option<Duration>,

@@ -29,7 +29,7 @@ const MAX_LAG: Duration = Duration::from_mins(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RelayStatus {
-    /// The number of messages that this process sent and the broker confirmed.
+    /// The number of messages that this process sent and the broker confirmed, or that it delivered locally.
     pub sent: u64,
     /// The number of this process's publish attempts that the broker did not confirm.
     pub failures: u64,
@@ -88,8 +88,9 @@ impl RelayTracker {
 
 /// Returns each kind of alert about the outbox, with its detail if it applies.
 pub(crate) fn outbox_problems(size: OutboxSize) -> [(AlertKind, Option<String>); 2] {
-    const BEHIND: &str = "the outbox is lagging; check that a relay is running, its broker is up, and the \
-        destinations exist (see `inbox outbox redirect`)";
+    const BEHIND: &str = "the outbox is lagging; check that a relay with a publisher is running, its broker is up, \
+        and the destinations exist (see `inbox outbox list` and `inbox outbox redirect`); a message for a local source \
+        must be published with `.local()`";
     let dead = (size.dead > 0).then(|| {
         let count = count_of(size.dead, "dead letter");
         format!("the outbox has {count} to retry or discard")

@@ -9,6 +9,7 @@ use super::send::Attempt;
 use crate::backoff;
 use crate::context::Context;
 use crate::db::{FailureText, InboxDatabase, OutboxMessage, PublishOutcome};
+use crate::log_limit::log_limited;
 use crate::observe::{FailPoint, RelayTracker};
 use crate::settings::RelayPolicy;
 
@@ -66,7 +67,9 @@ pub(super) fn report<Db: InboxDatabase>(
                     failure,
                     blocks_key,
                 },
-            ) => tracing::error!(
+            ) => log_limited!(
+                error,
+                (&message.destination, failure.pattern()),
                 outbox_id = message.row,
                 message_id,
                 failure = failure.as_str(),
@@ -77,7 +80,9 @@ pub(super) fn report<Db: InboxDatabase>(
         }
     }
     if let Some(first) = retried.first() {
-        tracing::warn!(
+        log_limited!(
+            warn,
+            (),
             messages = retried.len(),
             error = FailureText::of_error(*first).as_str(),
             "outbox messages were not published and will be retried"

@@ -71,9 +71,9 @@ impl Resends {
         if self.sweep.is_none() {
             return;
         }
-        self.is_stalled = sent.messages().next().is_none();
+        self.is_stalled = sent.tried.is_empty();
         let mut destinations = IndexMap::<_, bool>::new();
-        let results = sent.messages().zip(outcomes);
+        let results = sent.tried.iter().map(|(message, _)| message).zip(outcomes);
         for (message, (_, outcome)) in results.filter(|(message, _)| message.resend.is_some()) {
             *destinations.entry(&message.destination).or_default() |=
                 *outcome == PublishOutcome::Sent;

@@ -63,7 +63,8 @@ impl<Db: InboxDatabase> Task<'_, Db> {
 
         let (mut round, messages) = self.take(&mut session).await?;
         let taken = messages.len();
-        if Db::HAS_BARRIER && taken > 0 {
+        // A local message stays in the database, so a crash cannot lose its cause and keep its delivery.
+        if Db::HAS_BARRIER && messages.iter().any(|it| !it.is_local) {
             wait_until_durable(self.cx, &mut session).await?;
         }
         let sent = self.send(&mut session, &mut round, messages).await?;
@@ -76,7 +77,8 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 self.schedule.record_due(Instant::now() + REST);
             }
         }
-        let has_more = round.is_full || sent.messages().count() + sent.postponed.len() < taken;
+        let has_more =
+            round.is_full || sent.tried.len() + sent.local.len() + sent.postponed.len() < taken;
         self.has_pending = has_more;
         self.has_due = has_advanced || (self.has_due && has_more);
         Ok(self.pause_after(&round, &sent))
@@ -101,12 +103,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             self.schedule.record_due(time);
         }
         let resends = self.resends.position();
-        let reading = async {
-            session
-                .outbox()
-                .take(from, with_due, &skipped, resends)
-                .await
-        };
+        let mut rows = session
+            .outbox()
+            .for_relay(self.relay.sender.has_publisher());
+        let reading = rows.take(from, with_due, &skipped, resends);
         let taken = with_timeout(STATEMENT_LIMIT, "reading the outbox", reading).await;
         // An error ends the sweep too, so that a scan that times out cannot stop the new messages.
         let read = taken.as_ref().map_or(&[][..], |(_, messages)| messages);
@@ -127,16 +127,11 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         round: &mut Round,
         mut messages: Vec<OutboxMessage>,
     ) -> sqlx::Result<SendReport> {
-        if let Some(header) = self.cx.session_config.tenant_header() {
-            for message in &mut messages {
-                message.find_tenant(header);
-            }
+        for message in &mut messages {
+            message.find_tenant(self.cx.session_config.tenant_header());
         }
-        let local = round.local.clone();
-        // Undoing the marks would also undo the rows of local destinations.
-        let has_local = messages
-            .iter()
-            .any(|it| local.contains_key(&it.destination));
+        // Undoing the marks would also undo the delivery of local messages.
+        let has_local = messages.iter().any(|it| it.is_local);
         let marks_ahead =
             Self::LOCKS_WHILE_SENDING && round.is_full && self.has_sent_all && !has_local;
         let rows = Vec::from_iter(messages.iter().map(|message| message.row));
@@ -148,7 +143,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             Ok(())
         };
         let marking = with_timeout(STATEMENT_LIMIT, "marking sent messages", marking);
-        let (sent, marked) = tokio::join!(self.relay.sender.send(messages, &local), marking);
+        let (sent, marked) = tokio::join!(self.relay.sender.send(messages), marking);
         let confirmed = sent.tried.iter().filter(|(_, result)| result.is_ok());
         self.has_sent_all = confirmed.count() == taken;
         marked.map(|()| sent)
@@ -203,9 +198,6 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             .record(&mut session, round, sent, &mut outcomes)
             .await?;
         self.resends.record_results(sent, &outcomes);
-        if !self.relay.sender.has_publisher() {
-            self.resends.skip(self.relay.sender.skipped());
-        }
         self.keep(session);
         let now = Instant::now();
         for (_, outcome) in outcomes {
@@ -218,7 +210,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         Ok(has_advanced)
     }
 
-    /// Delivers the local messages, inserts their outcomes after those of the tried ones, and commits all of them.
+    /// Delivers the local messages, adds their outcomes, and commits all outcomes.
     async fn record(
         &mut self,
         session: &mut Session<Db>,
@@ -235,16 +227,24 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 if !Self::LOCKS_WHILE_SENDING {
                     session.begin(&self.cx.begin).await?;
                 }
-                let delivered = local::deliver(self.cx, session, &round.local, &sent.local).await?;
-                let tried = sent.tried.len();
-                outcomes.splice(tried..tried, delivered.iter().cloned());
-                let resent = Vec::from_iter(sent.messages().zip(&*outcomes).filter_map(
-                    |(message, (row, outcome))| Some((*row, message.resend?, outcome)),
+                let delivered = local::deliver(self.cx, session, &sent.local).await?;
+                outcomes.extend_from_slice(&delivered);
+                let resent = Vec::from_iter(sent.tried.iter().zip(&*outcomes).filter_map(
+                    |((message, _), (row, outcome))| Some((*row, message.resend?, outcome)),
                 ));
-                has_advanced = session.outbox().record(round, outcomes).await?;
-                session.outbox().record_resends(&resent).await?;
+                let moved = delivered.iter().filter(|it| it.1 == PublishOutcome::Sent);
+                let moved = Vec::from_iter(moved.map(|(row, _)| *row));
+                let mut rows = session.outbox();
+                has_advanced = rows.record(round, outcomes).await?;
+                rows.record_resends(&resent).await?;
+                rows.remove_delivered(&moved).await?;
                 session.commit().await?;
-                local::report(&self.relay.watch, self.backlog, &delivered);
+                self.relay
+                    .watch
+                    .count(moved.len(), delivered.len() - moved.len());
+                if !moved.is_empty() {
+                    self.backlog.scheduled.notify_one();
+                }
             }
             Ok(has_advanced)
         };

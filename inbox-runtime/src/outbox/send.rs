@@ -17,7 +17,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::db::{Destinations, OutboxMessage};
+use crate::db::OutboxMessage;
 use crate::observe::{Traces, record_error};
 use crate::task::spawn;
 
@@ -48,16 +48,8 @@ pub(super) struct SendReport {
     pub(super) tried: Vec<Attempt>,
     /// Rows without a result, and the delay before they are read again.
     pub(super) postponed: Vec<(i64, Duration)>,
-    /// The messages for local destinations whose turn has come. They are delivered when the round is recorded.
+    /// The local messages whose turn has come. They are delivered when the round is recorded.
     pub(super) local: Vec<OutboxMessage>,
-}
-
-impl SendReport {
-    /// Returns the messages that get a result, in the order of the round's outcomes.
-    pub(super) fn messages(&self) -> impl Iterator<Item = &OutboxMessage> {
-        let tried = self.tried.iter().map(|(message, _)| message);
-        tried.chain(&self.local)
-    }
 }
 
 /// Dropping it aborts its calls, and their messages are sent again.
@@ -108,11 +100,7 @@ impl Sender {
     }
 
     /// Skips messages that are behind a failed or postponed one.
-    pub(super) async fn send(
-        &mut self,
-        messages: Vec<OutboxMessage>,
-        local: &Destinations,
-    ) -> SendReport {
+    pub(super) async fn send(&mut self, messages: Vec<OutboxMessage>) -> SendReport {
         let (began, mut ready, mut sent) =
             (Instant::now(), queues(messages), SendReport::default());
         let (mut calls, mut behind, mut deadline) = (Vec::<Call>::new(), HashMap::new(), began);
@@ -121,19 +109,14 @@ impl Sender {
             let may_start = began.elapsed() < ROUND_TIMEOUT;
             let mut batches = HashMap::<_, Vec<_>>::new();
             for mut queue in std::mem::take(&mut ready) {
-                while queue
-                    .front()
-                    .is_some_and(|first| local.contains_key(&first.destination))
-                {
-                    sent.local.extend(queue.pop_front());
+                while let Some(local) = queue.pop_front_if(|it| it.is_local && it.is_loaded) {
+                    sent.local.push(local);
                 }
                 let Some(first) = queue.pop_front() else {
                     continue;
                 };
-                if !self.has_publisher() {
-                    // It stays due for other relays, and this one looks past it for a while.
-                    sent.postponed.push((first.row, Duration::ZERO));
-                    self.resting.insert(first.destination, began + REST);
+                if first.is_local || !self.has_publisher() {
+                    // It is left to a round that loads it, or to another relay.
                 } else if self.is_late(&first.destination) && !first.is_new {
                     sent.postponed.push((first.row, ROUND_TIMEOUT));
                 } else if self.is_late(&first.destination) || !first.is_loaded || !may_start {

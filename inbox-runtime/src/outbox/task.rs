@@ -20,6 +20,7 @@ use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
 use crate::dispatch::{Backlog, Dispatcher};
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, RelayTracker, Traces};
 use crate::task::timeout;
 
@@ -198,7 +199,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
                 // After a failover, ids that the cursor has passed may be used again.
                 self.cursor = Cursor::default();
                 self.cx.monitor.database().record_down(&error);
-                tracing::warn!(error = text.as_str(), "{what}; trying again");
+                log_limited!(warn, what, error = text.as_str(), "{what}; trying again");
             }
             _ => {
                 let alerts = self.cx.monitor.alerts();
@@ -235,14 +236,16 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         Ok(())
     }
 
-    async fn poll_rows(&mut self, mut rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
-        let cx = self.cx;
+    async fn poll_rows(&mut self, rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
+        let (cx, has_publisher) = (self.cx, self.relay.sender.has_publisher());
+        let mut rows = rows.for_relay(has_publisher);
         let (began, is_full) = (Instant::now(), self.full_polls.time_left().is_zero());
         let status = self.cursor.poll(&mut rows, is_full).await?;
         cx.monitor.database().record_up();
         self.has_pending |= status.first_pending.is_some();
         self.has_due |= status.first_due.is_some();
-        self.resends.record_poll(status.has_resends);
+        self.resends
+            .record_poll(status.has_resends && has_publisher);
         if is_full && self.measure_at <= Instant::now() {
             let size = rows.size().await?;
             self.relay.watch.record_size(size, cx.monitor.alerts());

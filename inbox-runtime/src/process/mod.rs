@@ -30,9 +30,9 @@ pub(crate) use message::{History, LeasedRow, Message, Options, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
-    Action, Invalid, Recorder, Recovery, dead_letter_invalid, dead_letter_late,
-    dead_letter_other_payload, park, park_unidentified, route_row,
+    Action, BLOCKED, COLLISION, Invalid, LATE, Recorder, Recovery, dead_letter_invalid,
+    dead_letter_late, finish_copy, log_dead_letter, park, park_unidentified, route_row,
 };
-pub(crate) use report::{infrastructure, not_stored};
+pub(crate) use report::{infrastructure, log_collision, not_stored};
 pub(crate) use sharing::Sharing;
 pub(crate) use transform::TransformError;

@@ -69,7 +69,7 @@ pub(crate) enum Fault {
     Configuration,
     /// The dead-letter hook has met one of the faults above.
     Hook,
-    /// The handler has postponed the message, or runs only in another version.
+    /// The handler has postponed the message.
     NotReady,
 }
 

@@ -7,6 +7,7 @@ use super::outcome::Retry;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{ClaimKey, FailureText, InboxDatabase};
+use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Event};
 
 /// Runs statements within their time limit. After an error the caller must drop the session, as `?` does.
@@ -54,7 +55,9 @@ pub(super) async fn guarded(
 }
 
 pub(super) fn lease_lost() -> Retry {
-    tracing::warn!(
+    log_limited!(
+        warn,
+        (),
         "a lease was lost while its message was in flight; the transaction is rolled back"
     );
     Retry::IN_PROGRESS_ELSEWHERE
@@ -62,7 +65,9 @@ pub(super) fn lease_lost() -> Retry {
 
 /// Logs a failure of the inbox's own statement, which is never the message's fault.
 pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
-    tracing::warn!(
+    log_limited!(
+        warn,
+        what,
         error = FailureText::of_error(error).as_str(),
         "{what} failed; this does not count as an attempt"
     );
@@ -87,10 +92,14 @@ pub(super) fn report_collision<Db: InboxDatabase>(
     state_of_the_first: &str,
 ) {
     message.counters.count(Event::Collision);
-    if cx.varying_sources.contains(message.source) {
-        return;
+    if !cx.varying_sources.contains(message.source) {
+        log_collision(key, state_of_the_first);
     }
+}
+
+pub(crate) fn log_collision(key: ClaimKey<'_>, state_of_the_first: &str) {
     let (message_id, tenant) = key.message_id.split();
+    // Not limited, because this line is the only record of the message that is dropped.
     tracing::error!(
         consumer = key.consumer,
         message_id,

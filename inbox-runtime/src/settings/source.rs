@@ -83,17 +83,20 @@ impl SourceConfig {
         }
     }
 
-    /// Creates a source that receives the messages that this service publishes to the source's name, without a broker.
+    /// Creates a source that receives the [local](crate::outbox::Publishing::local) messages with its name as their
+    /// destination. See the [guide](crate::guide::outbox#without-a-broker).
     ///
-    /// The inbox then runs a relay, even without [`relay`](crate::InboxBuilder::relay). By default, the id is that of a
-    /// CloudEvent, or else [`Envelope::id`]. See the [guide](crate::guide::outbox#without-a-broker).
+    /// The inbox then runs a relay for local messages, even without [`relay`](crate::InboxBuilder::relay).
+    ///
+    /// A local message has the id, tenant, type and key that it was published with. `build()` therefore rejects the
+    /// methods and handler options that would read them from another place.
     ///
     /// # Examples
     ///
     /// ```
     /// # use inbox_runtime::SourceConfig;
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// // `tx.publish("receipts", ..)` reaches the handlers with `from = "receipts"`.
+    /// // `tx.publish("receipts", ..).local()` reaches the handlers with `from = "receipts"`.
     /// let builder = builder.source("receipts", SourceConfig::local());
     /// # }
     /// ```
@@ -317,6 +320,7 @@ impl SourceConfig {
         match (&self.id, &self.broker) {
             (Some(places), _) => places.clone(),
             (None, Some(broker)) => broker.id_places(),
+            (None, None) if self.is_local => vec![Place::IdProperty],
             (None, None) => vec![Place::CloudEventId, Place::IdProperty],
         }
     }
@@ -331,10 +335,8 @@ impl SourceConfig {
 
     /// Returns `true` if messages can have a broker id. Without a broker, the caller of `process` sets it.
     pub(crate) fn has_broker_ids(&self) -> bool {
-        match &self.broker {
-            Some(broker) => broker.capabilities().has_broker_ids,
-            None => !self.is_local,
-        }
+        let broker = self.broker.as_ref();
+        broker.is_none_or(|broker| broker.capabilities().has_broker_ids)
     }
 
     pub(crate) fn peer(&self) -> Option<Peer> {

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::source::SourceConfig;
 
+/// Takes the place of the id in the rule of a local source.
+const AS_PUBLISHED: &str = "published";
+
 /// A consumer, a source, and a message type that the consumer receives from that source.
 ///
 /// # Examples
@@ -71,6 +74,16 @@ impl IdRule {
         source: &SourceConfig,
         tenant: Option<&Place>,
     ) -> Self {
+        let created_at = spec.created_at.map(Place::to_string);
+        if source.is_local {
+            return Self {
+                id: AS_PUBLISHED.to_owned(),
+                scope: None,
+                created_at,
+                transform: false,
+                tenant: None,
+            };
+        }
         let places = spec
             .id
             .map_or_else(|| source.id_places(), |place| vec![place.clone()]);
@@ -78,7 +91,7 @@ impl IdRule {
         Self {
             id: names(&places, origin.as_deref()).join(","),
             scope: source.scope(name).map(str::to_owned),
-            created_at: spec.created_at.map(Place::to_string),
+            created_at,
             transform: source.format.has_transform(),
             tenant: tenant.map(Place::to_string),
         }
@@ -111,6 +124,11 @@ impl RoutingEntry {
         self.id_rule
             .as_ref()
             .is_some_and(|rule| rule.created_at.is_some())
+    }
+
+    pub(crate) fn is_local(&self) -> bool {
+        let rule = self.id_rule.as_ref();
+        rule.is_some_and(|rule| rule.id == AS_PUBLISHED)
     }
 
     pub(crate) fn has_tenant(&self) -> bool {

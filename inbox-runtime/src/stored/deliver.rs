@@ -104,6 +104,7 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             Received {
                 original,
                 recorded_type: recorded_type.map(Box::from),
+                caused_by: message.caused_by.map(Box::from),
                 ..received
             },
             receipt,

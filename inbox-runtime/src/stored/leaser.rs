@@ -16,9 +16,10 @@ use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
     Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage, Position,
-    Session, StoredKey, Subscriptions,
+    Session, Subscriptions,
 };
 use crate::dispatch::{Dispatcher, Route};
+use crate::log_limit::log_limited;
 use crate::observe::AlertKind;
 use crate::process::LeasedRow;
 use crate::task::timeout;
@@ -42,8 +43,6 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     unwritten: Vec<(Lease, Write)>,
     /// The ordering keys to advance, by consumer.
     turns: BTreeMap<String, Vec<FinishedHead>>,
-    /// The finished heads that a relay wrote, by consumer. They are deleted as their keys advance.
-    local_heads: BTreeMap<String, Vec<(Lease, StoredKey)>>,
     renewed_at: Instant,
 }
 
@@ -73,7 +72,6 @@ impl<Db: InboxDatabase> Leaser<Db> {
             release_at: None,
             unwritten: Vec::new(),
             turns: BTreeMap::new(),
-            local_heads: BTreeMap::new(),
             renewed_at: Instant::now(),
             dispatcher,
         }
@@ -133,7 +131,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 
     fn has_unwritten(&self) -> bool {
-        !self.unwritten.is_empty() || !self.local_heads.is_empty()
+        !self.unwritten.is_empty()
     }
 
     /// Early enough for one renewal to fail.
@@ -153,7 +151,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         match Db::classify(&error) {
             ErrorClass::Transient => tracing::debug!(error = text.as_str(), "{what} yet"),
             ErrorClass::Outage | ErrorClass::Connection => {
-                tracing::warn!(error = text.as_str(), "{what}; trying again")
+                log_limited!(warn, (), error = text.as_str(), "{what}; trying again")
             }
             _ => {
                 let alerts = self.dispatcher.cx.monitor.alerts();
@@ -185,10 +183,6 @@ impl<Db: InboxDatabase> Leaser<Db> {
             self.end_and_renew(&mut session),
         )
         .await?;
-        if !self.local_heads.is_empty() {
-            let removing = self.remove_local_heads(&mut session);
-            with_timeout(STATEMENT_LIMIT, "advancing ordering keys", removing).await?;
-        }
         if self.dispatcher.backlog.has_stale.take() {
             let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
             unless_busy(reaped, &mut session).await?;
@@ -215,12 +209,6 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 
     fn record(&mut self, row: &LeasedRow, disposition: Disposition) {
-        if let (Disposition::Ack, Some(_), Some(key)) =
-            (disposition, &row.unidentified, &row.ordering_key)
-        {
-            let heads = self.local_heads.entry(row.consumer.clone()).or_default();
-            return heads.push((row.lease, key.clone()));
-        }
         let write = match disposition {
             Disposition::Nack { delay } => {
                 Some(Write::Release(delay, row.last_error.get().cloned()))
@@ -291,27 +279,6 @@ impl<Db: InboxDatabase> Leaser<Db> {
         Ok(())
     }
 
-    /// Each consumer has its own transaction, so that a busy lock delays neither the others nor the renewals.
-    async fn remove_local_heads(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
-        let (backlog, begin) = (&self.dispatcher.backlog, &self.begin);
-        for (consumer, heads) in &mut self.local_heads {
-            let lane = backlog.lane(consumer);
-            let reached = lane.map_or(Position::START, |lane| lane.new.cursor.reached());
-            let removing = async {
-                session.begin(begin).await?;
-                let mut rows = session.messages();
-                let left = rows.remove_heads(consumer, heads, reached).await?;
-                session.commit().await?;
-                heads.retain(|(lease, _)| left.contains(&lease.row));
-                backlog.record_stored(consumer);
-                Ok(())
-            };
-            unless_busy(removing.await, session).await?;
-        }
-        self.local_heads.retain(|_, heads| !heads.is_empty());
-        Ok(())
-    }
-
     /// Releases expired leases and finds ordering keys that crashed processes did not advance, for all consumers.
     async fn reap(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
         session.begin(&self.begin).await?;
@@ -319,7 +286,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
         let forgotten = session.messages().finished_heads().await?;
         session.commit().await?;
         if leases > 0 {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                (),
                 leases,
                 "leases have expired; their messages will be retried"
             );

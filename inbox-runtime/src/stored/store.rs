@@ -15,13 +15,13 @@ use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::backoff::PERSISTENT_AFTER;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::{Context, SessionPurpose};
-use crate::db::{InboxDatabase, Position, Session, StoreOutcome, StoredKey};
+use crate::db::{InboxDatabase, Position, Session, StoreOutcome};
 use crate::dispatch::Dispatcher;
 use crate::dispatch::{Job, Settler, Status, Taken};
 use crate::observe::FailPoint;
 use crate::process::{
-    Cause, Connection, Fault, Finished, Retry, dead_letter_late, dead_letter_other_payload,
-    infrastructure, not_stored,
+    Cause, Connection, Fault, Finished, Retry, dead_letter_late, finish_copy, infrastructure,
+    not_stored,
 };
 
 const STORING: &str = "storing the message";
@@ -141,12 +141,10 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 }
                 Ok(Finished::Stored)
             }
-            Ok(StoreOutcome::Known(known)) if known.has_other_payload => {
+            Ok(StoreOutcome::Known(known)) => {
                 let key = arrival.placement.key();
-                dead_letter_other_payload(&mut settler.conn, &arrival.job.message(), key, known)
-                    .await
+                finish_copy(&mut settler.conn, &arrival.job.message(), key, known).await
             }
-            Ok(StoreOutcome::Known(_)) => Ok(Finished::Duplicate),
             Ok(StoreOutcome::Late) => {
                 let Placement { subscriber, id, .. } = &arrival.placement;
                 dead_letter_late(
@@ -221,19 +219,9 @@ async fn insert<Db: InboxDatabase>(
 ) -> sqlx::Result<Vec<StoreOutcome>> {
     let consumer = batch[0].placement.key().consumer;
     let received: Vec<_> = batch.iter().map(Arrival::received).collect();
-    let keys: Vec<_> = received
-        .iter()
-        .filter_map(|one| one.ordering_key.map(StoredKey::as_str))
-        .collect();
     session.begin(&cx.begin).await?;
     let mut rows = session.messages();
-    if !keys.is_empty() {
-        rows.lock_order(consumer).await?;
-    }
-    let results = rows.store(&received).await?;
-    if !keys.is_empty() {
-        rows.advance(consumer, &keys, reached).await?;
-    }
+    let results = rows.store(consumer, &received, reached).await?;
     if cx.settings.listen_notify && results.contains(&StoreOutcome::Stored) {
         Db::notify(rows, consumer).await?;
     }

@@ -314,7 +314,7 @@ pub(super) enum Waiting {
         /// Run them in the handler of this type
         #[arg(long, group = "to", value_name = "TYPE", requires = "message_type")]
         to_type: Option<String>,
-        /// Give them to this consumer, as new deliveries
+        /// Give them to this consumer, as new deliveries. Messages that have begun a step stay
         #[arg(long, group = "to", value_name = "CONSUMER")]
         to_consumer: Option<String>,
     },
@@ -389,17 +389,13 @@ pub(super) enum Outbox {
     },
     /// Let relays start with another broker name, after the outbox's broker has moved
     AcceptBroker { name: String },
-    /// Move a local destination to the broker, or back
-    Move {
-        destination: String,
-        /// Where relays deliver its messages from now on
-        #[arg(long, value_parser = ["broker", "local"])]
-        to: String,
-    },
-    /// Stop delivering a local destination to a retired consumer
+    /// Stop delivering a local destination, or one of its types, to a retired handler
     Unsubscribe {
         destination: String,
         consumer: String,
+        /// Only messages of this type; '*' names a handler that takes every type
+        #[arg(long = "type", value_name = "TYPE")]
+        message_type: Option<String>,
     },
     /// Shorten the recorded retention of sent messages to the longest one among the running relays
     ResetRetention,

@@ -367,16 +367,14 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Outbox(Outbox::ResetDurability) => Action::ResetOutboxDurability,
             CliCommand::Outbox(Outbox::AcceptBroker { name }) => Action::AcceptBroker(name),
-            CliCommand::Outbox(Outbox::Move { destination, to }) => Action::MoveDestination {
-                destination,
-                is_local: to == "local",
-            },
             CliCommand::Outbox(Outbox::Unsubscribe {
                 destination,
                 consumer,
+                message_type,
             }) => Action::Unsubscribe {
                 destination,
                 consumer,
+                message_type,
             },
             CliCommand::Outbox(Outbox::ResetRetention) => Action::ResetOutboxRetention,
             CliCommand::Partitions(Partitions::Start { consumer }) => {

@@ -35,9 +35,7 @@ impl Page {
             | K::MessageOverdue
             | K::MessageDelayed
             | K::MessageBlocking => Self::Waiting,
-            K::OutboxDeadLetters | K::OutboxBehind | K::RelayFailed | K::DestinationMoving => {
-                Self::Outbox
-            }
+            K::OutboxDeadLetters | K::OutboxBehind | K::RelayFailed => Self::Outbox,
             K::Behind
             | K::BreakerOpen
             | K::SourceHeld

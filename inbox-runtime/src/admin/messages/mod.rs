@@ -7,8 +7,8 @@ use super::transaction::commit;
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
 use crate::db::{
-    BlockedKey, InboxDatabase, Reassignment, Scan, StoredEntry, StoredMessage, WaitingEntry,
-    WaitingId,
+    BlockedKey, InboxDatabase, ReassignReport, Reassignment, Scan, StoredEntry, StoredMessage,
+    WaitingEntry, WaitingId,
 };
 pub use replay::ReplayReport;
 
@@ -210,7 +210,7 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Moves waiting messages to another source, type or consumer, and returns their number.
+    /// Moves waiting messages to another source, type or consumer. It leaves those that might then take effect twice.
     ///
     /// A waiting message runs only in a handler of its consumer that takes its source and type. If you move or rename
     /// that handler, its messages keep waiting, and [`Admin::status`] raises an alert. Running messages, processed
@@ -235,24 +235,30 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// admin.messages().reassign(&moved, "ada").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reassign(&self, change: &Reassignment, by: &str) -> Result<u64, AdminError> {
+    pub async fn reassign(
+        &self,
+        change: &Reassignment,
+        by: &str,
+    ) -> Result<ReassignReport, AdminError> {
         let work = async {
             let keeps_ids = self.check_destination(change).await?;
-            let (mut next, mut done) = (Some(0), 0);
+            let (mut next, mut report) = (Some(0), ReassignReport::default());
             while let Some(after) = next {
                 let writing = self.admin.write("a waiting message", move |session, _| {
                     Box::pin(
                         async move { session.messages().reassign(change, keeps_ids, after).await },
                     )
                 });
-                let (moved, last) = writing.await?;
-                (next, done) = (last, done + moved);
+                let (batch, last) = writing.await?;
+                report.moved += batch.moved;
+                report.left.extend(batch.left);
+                next = last;
             }
-            Ok(done)
+            Ok(report)
         };
         let action = format!("reassign {change}");
         self.admin
-            .audited(by, action, work, |count| format!("{count} reassigned"))
+            .audited(by, action, work, ToString::to_string)
             .await
     }
 

@@ -2,6 +2,7 @@
 
 mod handlers;
 mod limits;
+mod local;
 mod places;
 mod sources;
 mod tenants;
@@ -15,6 +16,7 @@ pub(super) fn problems<Db: InboxDatabase>(config: &Config<Db>) -> Vec<String> {
     let mut problems = Vec::new();
     handlers::check(config, &mut problems);
     sources::check(config, &mut problems);
+    local::check(config, &mut problems);
     tenants::check(config, &mut problems);
     limits::check(config, &mut problems);
     problems

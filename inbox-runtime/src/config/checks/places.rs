@@ -18,6 +18,10 @@ pub(super) fn problems<Db: InboxDatabase>(
     config: &Config<Db>,
     source: &SourceConfig,
 ) -> Vec<String> {
+    // `local.rs` rejects all of these.
+    if source.is_local {
+        return Vec::new();
+    }
     let (mut problems, id) = (transform_problems(source), source.id_places());
     for (purpose, places) in [
         (Purpose::Id, Some(&id[..])),

@@ -89,6 +89,12 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
         Vec::new()
     }
 
+    /// Returns a DELETE of the rows in the list `ids`, which waits for no other row.
+    #[must_use]
+    fn delete_by_id(table: &str, ids: &str) -> String {
+        format!("DELETE FROM {table} WHERE id IN ({ids})")
+    }
+
     /// Returns the condition that the time in `column` is not after `time`.
     #[must_use]
     fn is_reached(column: &str, time: &str) -> String {

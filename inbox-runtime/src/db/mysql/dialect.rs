@@ -76,6 +76,11 @@ impl Dialect for MySql {
         format!("TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {time})")
     }
 
+    /// Without the hint, MariaDB scans a small table and waits for the rows that other transactions are inserting.
+    fn delete_by_id(table: &str, ids: &str) -> String {
+        format!("DELETE {table} FROM {table} FORCE INDEX (PRIMARY) WHERE id IN ({ids})")
+    }
+
     fn on_conflict(table: &str, _key: &str, changes: &[(&str, &str)], condition: &str) -> String {
         let changes = list(changes, |&(column, value)| {
             let value = match value.strip_prefix("excluded.") {

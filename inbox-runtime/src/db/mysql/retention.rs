@@ -67,7 +67,7 @@ async fn delete_expired(
 ) -> sqlx::Result<Purged> {
     let (table, time) = batch.expiry.rows.table_and_time(tables);
     let key = batch.expiry.rows.key();
-    let is_in_scope = is_in_scope::<MySql>(batch.expiry.rows, tables);
+    let is_in_scope = is_in_scope(batch.expiry.rows, tables);
     let cutoff = Query::<MySql>::new(
         "SELECT CAST(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $1 MICROSECOND AS CHAR)",
     );

@@ -9,7 +9,7 @@ use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
-use crate::db::tables::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants};
+use crate::db::tables::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants, with_local_messages};
 use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
 use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, WaitingState};
 use crate::db::values::tenant::without_tenant;
@@ -104,6 +104,8 @@ pub enum RecordKind {
 #[derive(Clone, Copy)]
 struct Select<'a> {
     from: &'a str,
+    /// Whether the search includes the local messages that a matching message has published.
+    follows_causes: bool,
     condition: &'a str,
     kind: &'a str,
     time: &'a str,
@@ -123,6 +125,7 @@ impl<'a> Select<'a> {
     const fn new<Db: Dialect>(from: &'a str, kind: &'a str, time: &'a str) -> Self {
         Self {
             from,
+            follows_causes: false,
             condition: "TRUE",
             kind,
             time,
@@ -206,6 +209,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         let kind = format!("CASE WHEN status IN ('pending', 'waiting') THEN {why} ELSE status END");
         let time = "CASE WHEN status = 'processing' THEN claimed_at ELSE next_attempt_at END";
         let stored = Select {
+            follows_causes: true,
             condition,
             id: "id",
             message_type: "message_type",
@@ -223,6 +227,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         );
         self.add(Select {
             from,
+            follows_causes: false,
             tenant: "tenant",
             ..stored
         })
@@ -234,6 +239,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             WHEN replayed_at IS NULL THEN 'open' ELSE 'replayed' END";
         let time = "COALESCE(discarded_at, replayed_at, last_failed_at)";
         let select = Select {
+            follows_causes: true,
             condition,
             tenant: "tenant",
             id: "id",
@@ -270,7 +276,20 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             has_content: HAS_PAYLOAD,
             ..Select::new::<Db>(&from, kind, "COALESCE(sent_at, created_at)")
         };
-        self.add(select).await
+        self.add(select).await?;
+
+        // A local message is found by its own id too, as it will be once it is stored.
+        if self.filter.message_ids.is_none() {
+            return Ok(());
+        }
+        self.add(Select {
+            from: &self.tables.outbox,
+            condition: "status <> 'sent' AND is_local = 1 AND caused_by IS NOT NULL",
+            tenant: "tenant",
+            published_id: "message_id",
+            ..select
+        })
+        .await
     }
 
     async fn add(&mut self, select: Select<'_>) -> sqlx::Result<()> {
@@ -294,9 +313,11 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         .join(", ");
         let (from, condition, limit) = (select.from, select.condition, self.filter.page_size());
         let query = self.filter.query::<Db>(select.tenant, |matches| {
-            format!(
-                "SELECT message_id, {columns} FROM {from} WHERE {condition}{matches} LIMIT {limit}"
-            )
+            let rows = match select.follows_causes {
+                true => with_local_messages::<Db>(from, matches),
+                false => format!("{from} WHERE TRUE{matches}"),
+            };
+            format!("SELECT message_id, {columns} FROM {rows} AND {condition} LIMIT {limit}")
         });
         for row in query.all(self.conn).await? {
             self.records.push(record(&row)?);

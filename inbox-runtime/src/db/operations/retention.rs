@@ -259,8 +259,8 @@ async fn erase_replayed<Db: Dialect>(
     batch: &PurgeBatch<'_>,
 ) -> sqlx::Result<u64> {
     let select = Query::<Db>::new(format!(
-        "SELECT id, message_id FROM {letters} WHERE replayed_at < {cutoff} AND {HAS_PAYLOAD} AND {is_in_scope} \
-         ORDER BY id LIMIT {limit}",
+        "SELECT id, message_id, NULL AS consumer FROM {letters} WHERE replayed_at < {cutoff} AND {HAS_PAYLOAD} \
+         AND {is_in_scope} ORDER BY id LIMIT {limit}",
         limit = batch.limit,
         letters = tables.dead_letters,
         is_in_scope = is_letter_in_scope(PurgeTarget::Stored, tables),
@@ -283,9 +283,9 @@ async fn erase_replayed<Db: Dialect>(
 /// Returns the condition that a row belongs to the owner `$5`, whose recorded retention is still at most `$6` seconds.
 ///
 /// A purge can run for hours, and must stop when a deploy raises the retention.
-pub(in crate::db) fn is_in_scope<Db: Dialect>(rows: PurgeTarget, tables: &TableNames) -> String {
+pub(in crate::db) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
     let all_identified = match rows {
-        PurgeTarget::Claims => format!(" AND {}", is_all_identified::<Db>(tables, "$5")),
+        PurgeTarget::Claims => format!(" AND {}", is_all_identified(tables, "$5")),
         _ => String::new(),
     };
     let record = match rows {
@@ -304,14 +304,11 @@ pub(in crate::db) fn is_in_scope<Db: Dialect>(rows: PurgeTarget, tables: &TableN
 
 /// Returns the condition that `consumer`, which is an SQL expression, has no unidentified message.
 ///
-/// Such a message may be a copy of any other, so the purge must forget none. A busy local destination always has some,
-/// so those count only when they have waited for the hour by which the retention exceeds the redelivery window.
-fn is_all_identified<Db: Dialect>(tables: &TableNames, consumer: &str) -> String {
+/// Such a message may be a copy of any other, so the purge must forget none.
+fn is_all_identified(tables: &TableNames, consumer: &str) -> String {
+    let messages = &tables.messages;
     format!(
-        "0 = (SELECT count(*) FROM {} AS queued WHERE message_id IS NULL AND consumer_name = {consumer} \
-         AND (origin <> 'local' OR COALESCE(received_at, stored_at) < {}))",
-        tables.messages,
-        Db::now_plus("(-3600000000)"),
+        "0 = (SELECT count(*) FROM {messages} AS queued WHERE message_id IS NULL AND consumer_name = {consumer})"
     )
 }
 
@@ -372,7 +369,7 @@ async fn purge_discarded<Db: Dialect>(
         format!("discarded_at < {cutoff} AND (created_at IS NULL OR created_at < {cutoff})");
     let select = Query::<Db>::new(format!(
         "SELECT id FROM {letters} AS old WHERE {is_expired} AND {} AND {} AND NOT {} LIMIT {}",
-        is_all_identified::<Db>(tables, "$1"),
+        is_all_identified(tables, "$1"),
         is_letter_in_scope(PurgeTarget::Claims, tables),
         is_needed(PurgeTarget::Claims, tables),
         batch.limit,

@@ -46,7 +46,7 @@ impl Purging for Postgres {
                  count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) AS kept \
              FROM examined",
             is_needed = is_needed(batch.expiry.rows, &statements.tables),
-            is_in_scope = is_in_scope::<Self>(batch.expiry.rows, &statements.tables),
+            is_in_scope = is_in_scope(batch.expiry.rows, &statements.tables),
             first = key[0],
             key = key.join(", "),
         ))

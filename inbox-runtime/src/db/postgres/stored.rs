@@ -65,6 +65,7 @@ impl Storing for Postgres {
             .bind(column(new, |one| &one.message.content.original.payload[..]))
             .bind(column(new, |one| one.message.content.message_type()))
             .bind(column(new, |one| one.ordering_key.map(StoredKey::as_str)))
+            .bind(column(new, |one| one.message.content.caused_by))
             .bind(column(new, NewMessage::due))
             .bind(column(new, |one| {
                 i64::try_from(microseconds(one.message.key.created_at?)).ok()

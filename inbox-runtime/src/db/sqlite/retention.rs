@@ -57,7 +57,7 @@ impl Purging for Sqlite {
 fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
     let (table, time) = rows.table_and_time(tables);
     let key = rows.key().join(", ");
-    let is_in_scope = is_in_scope::<Sqlite>(rows, tables);
+    let is_in_scope = is_in_scope(rows, tables);
     // A manually edited time may sort before the cutoff although it is later, or is not a valid time.
     let is_young = format!("(julianday({time}, 'auto') < julianday($2)) IS NOT TRUE");
     let examined = format!(

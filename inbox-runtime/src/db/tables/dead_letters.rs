@@ -10,6 +10,7 @@ use super::filter::{DeadLetterState, Filter};
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::time::microseconds;
+use crate::db::values::content::Content;
 use crate::db::values::dead_letter::{
     DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
     StoredDeadLetter, cause,
@@ -90,17 +91,23 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .id(letter.tenant)
             .id(cause::id(letter).as_str())
             .text(letter.rerun)
+            .id(letter.content.caused_by)
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;
         if existing == ExistingEntry::Reopen {
             check_written(stored)?;
         }
+        if let Some((consumer, id)) = letter.key() {
+            let this = DeadLetterRows::<Db>::new(self.conn, self.statements);
+            let (key, content) = (ClaimKey::new(consumer, id), letter.content);
+            this.take_copy(key, letter.source, content, false).await?;
+        }
         // A replay needs the message's full age, to tell whether the claim of a copy may have expired.
         if let Some(waited_in) = letter.waited_in {
             let messages = &Db::table_names(self.statements).messages;
             let since = format!(
-                "(SELECT COALESCE(delayed_since, received_at) FROM {messages} WHERE id = {})",
+                "(SELECT delayed_since FROM {messages} WHERE id = {})",
                 waited_in.row
             );
             let update = Query::<Db>::new(format!(
@@ -124,6 +131,46 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             attempts::record::<Db>(self.conn, self.statements, key, None, 0).await?;
         }
         Ok(())
+    }
+
+    /// Gives the open entry of a message its latest copy, if that comes from another source. The first source may have
+    /// been renamed, and a replay would then wait for it.
+    ///
+    /// With `retries_vary`, any payload is a copy of the entry that blocks the message.
+    pub(crate) async fn take_copy(
+        self,
+        key: ClaimKey<'_>,
+        source: &str,
+        content: Content<'_>,
+        retries_vary: bool,
+    ) -> sqlx::Result<()> {
+        let (table, payload) = (self.table, &content.original.payload);
+        let select = key.query::<Db>(format!(
+            "SELECT id, payload FROM {table} WHERE {BY_KEY} AND {IS_OPEN_LETTER} AND source <> $3 \
+             AND (NOT {retries_vary} OR {IS_BLOCKING}) ORDER BY id"
+        ));
+        let mut found = None;
+        for row in select.text(source).uncached().all(self.conn).await? {
+            if row.bytes(1)? == **payload || (retries_vary && found.is_none()) {
+                found = Some(row.integer::<i64>(0)?);
+            }
+        }
+        let Some(id) = found else {
+            return Ok(());
+        };
+        // The headers say how the source read the payload, so all three belong together.
+        let update = Query::<Db>::new(format!(
+            "UPDATE {table} SET source = $1, headers = $2, payload = $3, message_type = $4, \
+             caused_by = COALESCE($5, caused_by) WHERE id = {id} AND {IS_OPEN_LETTER}"
+        ));
+        let (document, message_type) = (content.document(), content.message_type());
+        let update = update
+            .text(source)
+            .text(&*document)
+            .bytes(payload)
+            .text(message_type.as_deref())
+            .id(content.caused_by);
+        update.uncached().execute(self.conn).await.map(drop)
     }
 
     /// Returns `true` if the message of `letter` already has an entry that was not replayed.
@@ -216,7 +263,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<StoredDeadLetter>> {
         let (columns, table) = (columns::<Db>(), self.table);
         let select = format!(
-            "SELECT {columns}, headers, payload FROM {table} WHERE id = $1 AND discarded_at IS NULL"
+            "SELECT {columns}, headers, payload, caused_by FROM {table} WHERE id = $1 AND discarded_at IS NULL"
         );
         let select = Query::<Db>::new(select).integer(id);
         let Some(row) = select.optional(self.conn).await? else {
@@ -225,6 +272,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         Ok(Some(StoredDeadLetter {
             entry: entry(&row)?,
             document: row.text("headers")?,
+            caused_by: row.optional_text("caused_by")?,
             payload: row.bytes("payload")?.into(),
         }))
     }

@@ -5,6 +5,8 @@
 //!
 //! A replay checks for the mark under the row's lock.
 
+use std::collections::BTreeSet;
+
 use super::filter::Filter;
 use crate::db::driver::dialect::{Dialect, has_id, list};
 use crate::db::driver::query::{Query, Row};
@@ -31,6 +33,8 @@ pub(crate) struct ErasableRow {
     /// The row id, or the creation time of a partitioned claim.
     number: i64,
     message_id: String,
+    /// Set for steps and attempts, because another consumer's message can have the same id as a local one.
+    consumer: Option<String>,
 }
 
 impl ErasableRow {
@@ -38,6 +42,7 @@ impl ErasableRow {
         Ok(Self {
             number: row.integer("id")?,
             message_id: row.text("message_id")?,
+            consumer: row.optional_text("consumer")?,
         })
     }
 }
@@ -86,10 +91,14 @@ impl Erasable {
             Self::PartitionedClaims => Db::epoch_microseconds("created_at"),
             _ => "0".to_owned(),
         };
+        let consumer = match self {
+            Self::Steps | Self::Attempts => "consumer_name",
+            _ => "NULL",
+        };
         let select = self.select::<Db>(
             statements,
             filter,
-            &format!("{number} AS id, message_id"),
+            &format!("{number} AS id, message_id, {consumer} AS consumer"),
             limit,
         );
         select
@@ -135,6 +144,12 @@ impl Erasable {
             let parameters = list(0..ids.len(), |n| format!("${}", n + 2));
             format!("message_id IN ({parameters})")
         };
+        let consumers = BTreeSet::from_iter(rows.iter().filter_map(|row| row.consumer.as_deref()));
+        if !consumers.is_empty() {
+            let parameters = list(0..consumers.len(), |n| format!("${}", ids.len() + n + 2));
+            key += &format!(" AND consumer_name IN ({parameters})");
+            ids.extend(consumers);
+        }
         if self == Self::PartitionedClaims {
             let times = list(numbers, |time| Db::from_epoch(&time.to_string()));
             key += &format!(" AND created_at IN ({times})");
@@ -175,9 +190,41 @@ impl Erasable {
             _ => (table.to_owned(), Db::TENANT_OF_ID),
         };
         filter.query(tenant, |matches| {
-            format!("SELECT {columns} FROM {from} WHERE {has_content}{matches} LIMIT {limit}")
+            let rows = match self {
+                Self::DeadLetters | Self::Messages => with_local_messages::<Db>(table, matches),
+                Self::Steps | Self::Attempts => of_local_messages_too::<Db>(table, tables, matches),
+                _ => format!("{from} WHERE TRUE{matches}"),
+            };
+            format!("SELECT {columns} FROM {rows} AND {has_content} LIMIT {limit}")
         })
     }
+}
+
+/// Returns the SQL after FROM for the messages or dead letters that meet a filter's conditions, and for the local
+/// messages that such messages have published. It ends with a WHERE clause.
+pub(in crate::db) fn with_local_messages<Db: Dialect>(table: &str, matches: &str) -> String {
+    format!(
+        "{table} JOIN ( \
+             SELECT id AS found_id FROM {table} WHERE TRUE{matches} \
+             UNION SELECT id FROM (SELECT id, message_id, {tenant} AS tenant FROM ( \
+                 SELECT id, caused_by AS message_id FROM {table} WHERE caused_by IS NOT NULL) AS causes) AS published \
+             WHERE TRUE{matches} \
+         ) AS selected ON id = found_id WHERE TRUE",
+        tenant = Db::TENANT_OF_ID,
+    )
+}
+
+/// Like [`with_local_messages`], for a table whose rows belong to a consumer's message.
+fn of_local_messages_too<Db: Dialect>(table: &str, tables: &TableNames, matches: &str) -> String {
+    let [messages, letters] =
+        [&tables.messages, &tables.dead_letters].map(|it| with_local_messages::<Db>(it, matches));
+    format!(
+        "{table} JOIN ( \
+             SELECT message_id AS owner_id, consumer_name AS owner FROM {table} WHERE TRUE{matches} \
+             UNION SELECT message_id, consumer_name FROM {messages} \
+             UNION SELECT message_id, consumer_name FROM {letters} \
+         ) AS owners ON message_id = owner_id AND consumer_name = owner WHERE TRUE"
+    )
 }
 
 /// Returns the outbox with each row's cause as its `message_id`. A row without a cause keeps its own id.

@@ -1,4 +1,4 @@
-//! The outbox's record, which its relays write: its broker, its local destinations, its retention and its standbys.
+//! The outbox's record, which its relays write: its broker, its local subscriptions, its retention and its standbys.
 
 use std::time::Duration;
 
@@ -19,9 +19,6 @@ pub(crate) struct RelayRow {
     pub(crate) retention: Option<Duration>,
     /// The standbys that any relay has required since the last reset.
     pub(crate) standbys: Standbys,
-    /// The database's time when the row was read, in minutes since the epoch. It is coarse, so that a fleet renews the
-    /// types in `destinations` only about once a minute.
-    pub(crate) minute: u64,
 }
 
 /// The relay table on one connection.
@@ -38,8 +35,7 @@ impl<'c, Db: Dialect> RelayRows<'c, Db> {
 
     pub(crate) async fn get(&mut self) -> sqlx::Result<RelayRow> {
         let select = Query::<Db>::new(format!(
-            "SELECT brokers, destinations, sent_retention_secs, standbys, {} AS now_micros FROM {} WHERE id = 1",
-            Db::epoch_microseconds(Db::CURRENT_TIME),
+            "SELECT brokers, destinations, sent_retention_secs, standbys FROM {} WHERE id = 1",
             self.tables.relay
         ));
         let Some(row) = select.uncached().optional(self.conn).await? else {
@@ -54,7 +50,6 @@ impl<'c, Db: Dialect> RelayRows<'c, Db> {
                 .map_err(|error| sqlx::Error::Decode(error.into()))?,
             retention: row.optional_seconds("sent_retention_secs")?,
             standbys: Standbys::read(&row, "standbys")?.unwrap_or_default(),
-            minute: Duration::from_micros(row.integer("now_micros")?).as_secs() / 60,
         })
     }
 

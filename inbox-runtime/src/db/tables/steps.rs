@@ -1,4 +1,7 @@
 //! The results of external calls. A row without a result is a lease, which stops other copies from making the call.
+//!
+//! Such a row stays after its lease has ended, because a call that failed may still have had its effect. A message with
+//! any row here has *begun*, and must keep its consumer and id, from which its idempotency keys are derived.
 
 use std::time::Duration;
 
@@ -162,12 +165,24 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         update.execute(self.conn).await.map(drop)
     }
 
-    /// Releases the lease, so that the next attempt need not wait.
+    /// Ends the lease, so that the next attempt need not wait.
     pub(crate) async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
-        let delete = format!("DELETE FROM {} WHERE {BY_KEY} AND {IS_HELD}", self.table);
+        let (table, long_ago) = (self.table, Db::from_epoch("0"));
+        let update =
+            format!("UPDATE {table} SET leased_until = {long_ago} WHERE {BY_KEY} AND {IS_HELD}");
         let token = lease.token();
-        let delete = self.query(delete).text(&*token);
-        delete.execute(self.conn).await.map(drop)
+        let update = self.query(update).text(&*token);
+        update.execute(self.conn).await.map(drop)
+    }
+
+    /// Returns the names of the steps that have begun, sorted.
+    pub(in crate::db) async fn names(&mut self) -> sqlx::Result<Vec<String>> {
+        let select = format!(
+            "SELECT step FROM {} WHERE {BY_KEY} ORDER BY step",
+            self.table
+        );
+        let rows = self.query(select).all(self.conn).await?;
+        rows.iter().map(|row| row.text(0)).collect()
     }
 
     /// Locks a step's row, and creates it under this lease if it is missing.

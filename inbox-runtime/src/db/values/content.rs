@@ -17,6 +17,8 @@ pub(crate) struct Received {
     pub(crate) needs_transform: bool,
     /// The type by which the message was routed before it was stored. A later format does not change it.
     pub(crate) recorded_type: Option<Box<str>>,
+    /// See [`Content::caused_by`].
+    pub(crate) caused_by: Option<Box<str>>,
 }
 
 impl Received {
@@ -25,6 +27,7 @@ impl Received {
             original,
             formatted: None,
             recorded_type: None,
+            caused_by: None,
             needs_transform: false,
         }
     }
@@ -50,6 +53,7 @@ impl Received {
             original: &self.original,
             envelope: self.envelope(),
             recorded_type: self.recorded_type.as_deref(),
+            caused_by: self.caused_by.as_deref(),
             needs_transform: self.needs_transform,
         }
     }
@@ -62,6 +66,8 @@ pub struct Content<'a> {
     pub original: &'a Envelope,
     /// The message as handlers see it. It may be decrypted, so its payload and headers are never stored.
     pub(crate) envelope: &'a Envelope,
+    /// For a local message, the stored id of the message whose handler published it. Erasing that one erases this one.
+    pub(crate) caused_by: Option<&'a str>,
     needs_transform: bool,
     recorded_type: Option<&'a str>,
 }
@@ -84,6 +90,7 @@ impl<'a> From<&'a Envelope> for Content<'a> {
         Self {
             original: envelope,
             recorded_type: None,
+            caused_by: None,
             envelope,
             needs_transform: false,
         }

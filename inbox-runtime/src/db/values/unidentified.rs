@@ -17,8 +17,6 @@ pub(in crate::db) enum Origin {
     Parked(i64),
     /// It was replayed from the dead letter with this id.
     Replayed(i64),
-    /// A relay delivered it to a local destination. The number is random, because a message can be resent.
-    Local(i64),
 }
 
 impl Origin {
@@ -27,16 +25,10 @@ impl Origin {
         Self::Parked(RandomState::new().hash_one(()).cast_signed())
     }
 
-    /// Returns an origin whose number has room to add the id of an outbox row.
-    pub(in crate::db) fn local() -> Self {
-        Self::Local(Self::parked().id() / 2)
-    }
-
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         let id = row.integer("origin_id")?;
         Ok(match &*row.text("origin")? {
             "replayed" => Self::Replayed(id),
-            "local" => Self::Local(id),
             _ => Self::Parked(id),
         })
     }
@@ -46,13 +38,12 @@ impl Origin {
         match self {
             Self::Parked(_) => "parked",
             Self::Replayed(_) => "replayed",
-            Self::Local(_) => "local",
         }
     }
 
     /// Returns the value of the `origin_id` column.
     pub(in crate::db) const fn id(self) -> i64 {
-        let (Self::Parked(id) | Self::Replayed(id) | Self::Local(id)) = self;
+        let (Self::Parked(id) | Self::Replayed(id)) = self;
         id
     }
 
@@ -162,7 +153,7 @@ impl Unidentified {
     /// Returns the dead letter that the message was replayed from.
     pub(crate) const fn dead_letter(&self) -> Option<i64> {
         match self.origin {
-            Origin::Parked(_) | Origin::Local(_) => None,
+            Origin::Parked(_) => None,
             Origin::Replayed(letter) => Some(letter),
         }
     }

@@ -8,7 +8,8 @@ use std::{fmt, io};
 
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{
-    Cause, ConsumerName, ErrorClass, RunningCall, StatementFault, Target, WorkerTx, chain,
+    Cause, ConsumerName, ErrorClass, Published, RunningCall, StatementFault, Target, WorkerTx,
+    chain,
 };
 use inbox_core::adapter::Publisher;
 use inbox_core::handler::Response;
@@ -69,13 +70,11 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
         namespace: String,
         tenant_header: Option<String>,
         publisher: Option<Arc<dyn Publisher>>,
-        local: Vec<String>,
         max_payload: u64,
         notifies: bool,
     ) -> Self {
         self.target = Arc::new(Target {
             publisher,
-            local,
             notifies,
             max_payload,
             namespace,
@@ -309,9 +308,9 @@ impl<Db: InboxDatabase> Session<Db> {
         self.backend.tx.set_causes(consumer, is_batch, causes);
     }
 
-    /// Returns `true` if the open transaction may have written to the outbox.
-    pub(crate) fn has_published(&self) -> bool {
-        self.backend.tx.has_published()
+    /// Returns what the open transaction may have written to the outbox.
+    pub(crate) fn published(&self) -> Published {
+        self.backend.tx.published()
     }
 
     /// Proves that the transaction is the one that made the claims, commits it, and then claims `next`. This takes one

@@ -113,8 +113,6 @@ pub enum AlertKind {
     OutboxDeadLetters,
     /// An outbox message has waited for a minute or more to be sent, or a resend is failing or has no relay.
     OutboxBehind,
-    /// A source is local while relays send its destination to the broker, or the reverse.
-    DestinationMoving,
     /// Partitions with a consumer's claims were detached or removed.
     PartitionsMissing,
     /// A consumer's partitions reach less than a day ahead.

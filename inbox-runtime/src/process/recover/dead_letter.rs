@@ -13,6 +13,7 @@ use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
     InboxDatabase, Recipients, Session, StoredCopy, UNKNOWN_TENANT,
 };
+use crate::log_limit::log_limited;
 use crate::observe::Event;
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
@@ -25,14 +26,14 @@ use crate::process::transform::TransformError;
 
 const STORING: &str = "storing the dead letter";
 
-const BLOCKED: &str = "a message with the same id and a different payload was dead-lettered; replay at most one \
-    of them, and discard the rest";
+pub(crate) const BLOCKED: &str = "a message with the same id and a different payload was dead-lettered; \
+    replay at most one of them, and discard the rest";
 
-const COLLISION: &str = "a message with the same id and a different payload was processed or is waiting for its next \
-    attempt; either the id is not unique, or the producer changed the message when resending it";
+pub(crate) const COLLISION: &str = "a message with the same id and a different payload was processed or \
+    is waiting for its next attempt; either the id is not unique, or the producer changed the message when resending it";
 
-const LATE: &str = "the message was created before the consumer's retention began, so it may be a duplicate whose claim \
-    was purged; check the data, then discard it or force a replay";
+pub(crate) const LATE: &str = "the message was created before the consumer's retention began, so it may be a \
+    duplicate whose claim was purged; check the data, then discard it or force a replay";
 
 /// The reason why a message cannot be given to a handler.
 #[derive(Clone)]
@@ -158,23 +159,45 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     }
 }
 
-/// Finishes a message that could not be stored, because a message with another payload has its id.
-pub(crate) async fn dead_letter_other_payload<Db: InboxDatabase>(
+/// Finishes a message that was not stored, because its id is known.
+pub(crate) async fn finish_copy<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     message: &Message<'_>,
     key: ClaimKey<'_>,
     known: StoredCopy,
 ) -> Outcome {
-    let (reason, text) = if known.is_dead && !conn.cx.varying_sources.contains(message.source) {
-        (DeadLetterReason::Blocked, FailureText::new(BLOCKED))
-    } else if conn.cx.dead_letters_collisions_of(message.source) {
-        (DeadLetterReason::Collision, FailureText::new(COLLISION))
-    } else {
-        report_collision(conn.cx, message, key, "was stored or processed before");
-        return Ok(Finished::Duplicate);
+    let retries_vary = conn.cx.varying_sources.contains(message.source);
+    let (reason, text) = match (known.is_dead, known.has_other_payload) {
+        (false, false) => return Ok(Finished::Duplicate),
+        (true, true) if !retries_vary => (DeadLetterReason::Blocked, BLOCKED),
+        (true, _) => {
+            let mut session = conn.open_transaction().await?;
+            take_copy(&mut session, message, key, retries_vary).await?;
+            return conn.commit(session).await.and(Ok(Finished::Duplicate));
+        }
+        _ if conn.cx.dead_letters_collisions_of(message.source) => {
+            (DeadLetterReason::Collision, COLLISION)
+        }
+        _ => {
+            report_collision(conn.cx, message, key, "was stored or processed before");
+            return Ok(Finished::Duplicate);
+        }
     };
+    let text = FailureText::new(text);
     let letter = letter_of(message, Some(key.message_id), reason, &text);
     store(conn, message, &letter).await
+}
+
+/// Updates the dead letter of a message from a copy that needs no entry of its own.
+async fn take_copy<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    message: &Message<'_>,
+    key: ClaimKey<'_>,
+    retries_vary: bool,
+) -> Result<(), Retry> {
+    let letters = session.dead_letters();
+    let taking = letters.take_copy(key, message.source, message.content, retries_vary);
+    storing::<Db, _>(message, STORING, taking).await
 }
 
 /// Dead-letters a message that has failed for the last time, together with the changes of its dead-letter hook.
@@ -298,9 +321,13 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     // If retries vary, any payload is a copy. A leased row is still written, so that it ends.
     if message.row.is_some() || !conn.cx.varying_sources.contains(message.source) {
         write(&mut session, message, &letter, ExistingEntry::Leave).await?;
+    } else {
+        take_copy(&mut session, message, member.key(handler), true).await?;
     }
     commit_without_claim(conn, session, member.key(handler)).await?;
-    tracing::warn!(
+    log_limited!(
+        warn,
+        handler.spec.consumer,
         "the message was not run because its id has an open dead letter; find that with `inbox dead-letters list \
          --message-id ..` and replay it"
     );
@@ -490,7 +517,14 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
         message.counters.count(Event::Collision);
     }
     message.counters.activity.record_error(letter.text.as_str());
-    tracing::error!(
+    let ending = message.stored_row().map(|_| ending(message, letter.reason));
+    log_dead_letter(letter, ending.map(|it| it == FinalStatus::Blocking));
+}
+
+pub(crate) fn log_dead_letter(letter: &DeadLetter<'_>, blocks_ordering_key: Option<bool>) {
+    log_limited!(
+        error,
+        (letter.consumer, letter.reason, letter.text.pattern()),
         consumer = letter.consumer,
         message_id = letter.id.map(StoredId::id),
         tenant = letter.tenant,
@@ -498,9 +532,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
         reason = letter.reason.as_str(),
         failure = letter.text.as_str(),
         attempts = letter.attempts,
-        blocks_ordering_key = message
-            .stored_row()
-            .map(|_| ending(message, letter.reason) == FinalStatus::Blocking),
+        blocks_ordering_key,
         "the message was dead-lettered"
     );
 }

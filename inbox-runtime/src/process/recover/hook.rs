@@ -112,16 +112,14 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 // At a higher level, the commit would delete the attempts row. A waiting copy whose snapshot is too old
                 // to see the dead letter must conflict with that row.
                 let fence = Fence::of_one(key, Isolation::ReadCommitted, &session);
-                let (request, has_published) = (fence.request(), session.has_published());
+                let (request, published) = (fence.request(), session.published());
                 let committing = session.fence_and_commit(&request, None);
                 let committed = timeout(cx.settings.commit_timeout, committing).await;
                 match committed
                     .map_or_else(|_| outcome_of_timeout(&session), |(outcome, _)| outcome)
                 {
                     CommitOutcome::Committed => {
-                        if has_published {
-                            cx.record_published();
-                        }
+                        cx.record_published(published);
                         conn.keep_committed(session, None);
                         return Ok(true);
                     }

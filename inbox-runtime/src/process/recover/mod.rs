@@ -15,7 +15,8 @@ use async_trait::async_trait;
 use futures_util::FutureExt as _;
 
 pub(crate) use self::dead_letter::{
-    Invalid, dead_letter_invalid, dead_letter_late, dead_letter_other_payload,
+    BLOCKED, COLLISION, Invalid, LATE, dead_letter_invalid, dead_letter_late, finish_copy,
+    log_dead_letter,
 };
 pub(crate) use self::park::{park, park_unidentified, route_row};
 pub(crate) use self::policy::Action;

@@ -12,15 +12,12 @@ use crate::process::failure::Blocked;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
 use crate::process::message::{LeasedRow, Message};
-use crate::process::outcome::{Cause, Fault, Finished, Outcome, Retry};
+use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{report_collision, statement, storing};
 
 const PARKING: &str = "parking the message";
 
 const ROUTING: &str = "routing the message";
-
-/// The delay of a row that is left to another version of its consumer.
-const HANDOVER_DELAY: Duration = Duration::from_millis(250);
 
 pub(crate) async fn park<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
@@ -73,25 +70,12 @@ pub(crate) async fn park_unidentified<Db: InboxDatabase>(
 }
 
 /// Records which consumers take the unrouted message in a row. Returns `false` if none does, in any process.
-///
-/// Postpones the message of a local destination if only another version of the row's consumer takes it.
 pub(crate) async fn route_row<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     row: &LeasedRow,
-    source: &str,
-    type_name: Option<&str>,
     takers: &Recipients,
 ) -> Result<bool, Retry> {
     let mut session = conn.open_transaction().await?;
-    if !takers.reaches(&row.consumer) {
-        let record = statement(ROUTING, session.relay().get()).await?;
-        let destination = record.destinations.get(source);
-        let types = destination.and_then(|it| it.consumers.get(&row.consumer));
-        if types.is_some_and(|types| types.takes(type_name, record.minute)) {
-            conn.roll_back(session).await;
-            return Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(HANDOVER_DELAY));
-        }
-    }
     let mut rows = session.messages();
     let routing = rows.route(row.lease, &row.consumer, takers);
     let has_recipient = statement(ROUTING, routing).await?;

@@ -22,7 +22,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
 ) -> Result<Finished, Abort<Db>> {
     group.reach(conn.cx, FailPoint::BeforeCommit);
     let next = group.reserve_next(conn, lookahead);
-    let has_published = session.has_published();
+    let published = session.published();
     let committed = {
         let (request, claims) = (fence.request(), next.as_ref().map(GroupClaims::as_claims));
         // A hanging COMMIT is abandoned, never canceled. Canceling could report success before it is replicated.
@@ -33,9 +33,7 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
         (CommitOutcome::Committed, next_claims) => {
             group.reach(conn.cx, FailPoint::AfterCommit);
             leases::record_done(group);
-            if has_published {
-                conn.cx.record_published();
-            }
+            conn.cx.record_published(published);
             conn.keep_committed(session, next_claims);
             Ok(Finished::Processed)
         }

@@ -245,10 +245,14 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
                     .map(|message| (message.row, PublishOutcome::Sent)),
             );
             or_panic(session.outbox().record(&round, &outcomes).await);
-            published.extend(messages.into_iter().map(|message| Published {
-                destination: message.destination,
-                envelope: or_panic(message.envelope),
-            }));
+            for mut message in messages {
+                message.find_tenant(cx.session_config.tenant_header());
+                published.push(Published {
+                    destination: message.destination,
+                    is_local: message.is_local,
+                    envelope: or_panic(message.envelope),
+                });
+            }
         }
         or_panic(session.commit().await);
         session.release().await;

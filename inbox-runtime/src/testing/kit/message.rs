@@ -77,6 +77,8 @@ pub enum TestOutcome {
 pub struct Published {
     /// The destination that the message was published to.
     pub destination: String,
+    /// Whether the message was published with [`local`](crate::outbox::Publishing::local).
+    pub is_local: bool,
     /// The message. You can deliver it to another test inbox.
     pub envelope: Envelope,
 }

@@ -82,7 +82,6 @@ async fn a_broker_id_is_rejected_as_another_value_and_where_there_is_none() {
     let queue = || sandbox.broker.queue("orders");
     let as_part = Place::parts([Place::header("x"), Place::BrokerId]);
     for (source, says) in [
-        (SourceConfig::local().id(Place::BrokerId), "no identity"),
         (
             SourceConfig::new(queue().with_capabilities(Capabilities::new())).id(as_part),
             "no identity",

@@ -25,4 +25,6 @@ mod hook;
 #[cfg(feature = "servers")]
 mod parking;
 #[cfg(feature = "servers")]
+mod renamed_source;
+#[cfg(feature = "servers")]
 mod waiting;

@@ -512,22 +512,16 @@ mod slow {
     #[tokio::test]
     async fn a_process_has_alerts_while_the_records_contradict_its_configuration() {
         let sandbox = Postgres::fresh(10).await;
-        let inbox = sandbox
-            .builder()
-            .source("booked", SourceConfig::local())
-            .state(Script::default());
+        let inbox = sandbox.inbox().state(Script::default());
         let running = inbox.register(pay::handler()).start().await;
-        let outbox = sandbox.admin().await.outbox();
-        for (is_local, partitioned_from) in [(false, "now()"), (true, "NULL")] {
-            outbox.set_local("booked", is_local, "ada").await.unwrap();
+        for (is_raised, partitioned_from) in [(true, "now()"), (false, "NULL")] {
             let record =
                 format!("UPDATE inbox_consumers SET partitioned_from = {partitioned_from}");
             sandbox.run(&record).await;
             // The process reads the records once a minute. `eventually` would count the skipped time.
             for seconds in 0.. {
                 let alerts = running.monitor().health().alerts;
-                let kinds = [AlertKind::DestinationMoving, AlertKind::CreatedAtMissing];
-                if kinds.iter().all(|kind| alerts.has(*kind) != is_local) {
+                if alerts.has(AlertKind::CreatedAtMissing) == is_raised {
                     break;
                 }
                 assert!(seconds < 3000, "{alerts:?}");

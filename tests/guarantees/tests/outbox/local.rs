@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
+use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database,
     on_each_database_tiered, order,
 };
-use inbox_runtime::admin::Filter;
-use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::admin::{AdminError, Filter, RecordKind};
+use inbox_runtime::extract::Tenant;
+use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::outbox::{Publish as _, Publishing};
 use inbox_runtime::{
-    HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, Tx, inbox_handler,
+    HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Steps, Tx,
+    inbox_handler,
 };
 
 const SENT: &str = "inbox_outbox WHERE status = 'sent'";
+const UNSENT: &str = "inbox_outbox WHERE status <> 'sent'";
 const UNFINISHED: &str = "inbox_messages WHERE status <> 'done'";
 
 fn process<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
@@ -23,16 +28,47 @@ fn local<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
     process(sandbox).source("booked", SourceConfig::local())
 }
 
-/// Publishes an order whose key is its destination.
-async fn publish<Db: TestDatabase>(sandbox: &Sandbox<Db>, to: &str, id: &str, message_type: &str) {
+/// Publishes a paid order, which has the same key as all others.
+async fn publish_with<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    to: &str,
+    id: &str,
+    change: impl for<'t> FnOnce(Publishing<'t, Db>) -> Publishing<'t, Db>,
+) {
     let mut tx = sandbox.pool.begin().await.unwrap();
-    let message = tx.publish_bytes(to, order(id).payload).id(id).key(to);
-    message.message_type(message_type).await.unwrap();
+    let message = tx.publish_bytes(to, order(id).payload).id(id).key("acc-1");
+    change(message.message_type("Paid")).await.unwrap();
     tx.commit().await.unwrap();
 }
 
+async fn publish<Db: TestDatabase>(sandbox: &Sandbox<Db>, id: &str, message_type: &str) {
+    publish_with(sandbox, "booked", id, |it| {
+        it.local().message_type(message_type)
+    })
+    .await;
+}
+
+async fn publish_to_broker<Db: TestDatabase>(sandbox: &Sandbox<Db>, to: &str, id: &str) {
+    publish_with(sandbox, to, id, |it| it).await;
+}
+
+async fn until_finished<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
+    sandbox.until_count(0, UNSENT).await;
+    sandbox.until_count(0, UNFINISHED).await;
+}
+
+async fn sorted_ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
+    let mut ledger = sandbox.ledger().await;
+    ledger.sort();
+    ledger
+}
+
+/// Whether a handler publishes locally.
+#[derive(Clone, Copy)]
+struct IsLocal(bool);
+
 on_each_database!(
-    #[inbox_handler(consumer = "billing", on = "Paid")]
+    #[inbox_handler(consumer = "billing", on = "Paid", from = "booked")]
     async fn inline(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -42,7 +78,13 @@ on_each_database!(
         Ok(())
     }
 
-    #[inbox_handler(consumer = "books", on = "Paid", mode = "stored", order_by = "key")]
+    #[inbox_handler(
+        consumer = "books",
+        on = "Paid",
+        from = "booked",
+        mode = "stored",
+        order_by = "key"
+    )]
     async fn stored(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -50,49 +92,6 @@ on_each_database!(
     ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
         Ok(())
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_running_relay_of_another_role_reaches_every_recorded_consumer() {
-        let sandbox = &Db::fresh(4).await;
-        let relay = process(sandbox).relay(sandbox.broker.clone()).start().await;
-        publish(sandbox, "events", "e-1", "Paid").await;
-        sandbox.until_count(1, SENT).await;
-
-        local(sandbox).build().await.unwrap();
-        publish(sandbox, "booked", "m-1", "Paid").await;
-        sandbox
-            .until_count(1, "inbox_outbox WHERE failure LIKE '%no consumer%'")
-            .await;
-        let billing = || local(sandbox).register(inline::handler());
-        billing().build().await.unwrap();
-        sandbox.until_count(2, SENT).await;
-
-        let books = || local(sandbox).register(stored::handler());
-        books().build().await.unwrap();
-        publish(sandbox, "booked", "unknown", "Refunded").await;
-        publish(sandbox, "booked", "m-2", "Paid").await;
-        sandbox.until_count(4, SENT).await;
-
-        let outbox = sandbox.admin().await.outbox();
-        assert!(
-            outbox
-                .unsubscribe("booked", "billing", "ada")
-                .await
-                .unwrap()
-        );
-        publish(sandbox, "booked", "m-3", "Paid").await;
-        sandbox.until_count(5, SENT).await;
-        relay.stop().await;
-
-        let (billing, books) = (billing().start().await, books().start().await);
-        sandbox.until_count(0, UNFINISHED).await;
-        tokio::join!(billing.stop(), books.stop());
-        let mut ledger = sandbox.ledger().await;
-        ledger.sort();
-        assert_eq!(ledger, ["m-1", "m-2", "m-2", "m-3"]);
-        assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
-        assert_eq!(sandbox.broker.queue_state("booked").ready, 0);
     }
 
     #[inbox_handler(consumer = "billing", on = "Refunded")]
@@ -105,34 +104,300 @@ on_each_database!(
         Ok(())
     }
 
+    #[inbox_handler(consumer = "audit")]
+    async fn audit(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "refunds", on = "Refunded")]
+    async fn other_refund(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "mail")]
+    async fn look_up(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        if id.as_str() == "early" {
+            return Err(HandlerError::retry_after(
+                Duration::from_hours(1),
+                "not yet",
+            ));
+        }
+        steps
+            .run("address", |_| async { Ok::<_, HandlerError>(7) })
+            .await?;
+        bill!(Db, order, id, steps.begin().await);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "shop", from = "orders")]
+    async fn forward(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        State(IsLocal(is_local)): State<IsLocal>,
+    ) -> Result<(), HandlerError> {
+        let message = tx.publish("booked", &order).message_type("Paid");
+        if is_local { message.local() } else { message }.await?;
+        Ok(())
+    }
+
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_older_version_leaves_a_new_type_until_no_version_takes_it() {
+    async fn a_running_relay_of_another_role_reaches_every_recorded_consumer() {
+        let sandbox = &Db::fresh(4).await;
+        let relay = process(sandbox).relay(sandbox.broker.clone()).start().await;
+        publish(sandbox, "m-1", "Paid").await;
+        sandbox
+            .until_count(1, "inbox_outbox WHERE failure LIKE '%no consumer%'")
+            .await;
+        let billing = || local(sandbox).register(inline::handler());
+        billing().build().await.unwrap();
+        sandbox.until_count(0, UNSENT).await;
+
+        let books = || local(sandbox).register(stored::handler());
+        books().build().await.unwrap();
+        publish(sandbox, "m-2", "Paid").await;
+        sandbox.until_count(0, UNSENT).await;
+
+        let outbox = sandbox.admin().await.outbox();
+        assert!(
+            outbox
+                .unsubscribe("booked", "billing", None, "ada")
+                .await
+                .unwrap()
+        );
+        publish(sandbox, "m-3", "Paid").await;
+        sandbox.until_count(0, UNSENT).await;
+        relay.stop().await;
+
+        let (billing, books) = (billing().start().await, books().start().await);
+        until_finished(sandbox).await;
+        tokio::join!(billing.stop(), books.stop());
+        assert_eq!(sorted_ledger(sandbox).await, ["m-1", "m-2", "m-2", "m-3"]);
+        assert_eq!(sandbox.broker.queue_state("booked").ready, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_messages_of_a_new_type_outlast_a_rollback_until_an_operator_unsubscribes() {
+        let sandbox = &Db::fresh(4).await;
+        let old = || {
+            local(sandbox)
+                .register(inline::handler())
+                .register(audit::handler())
+        };
+        let new = || old().register(refund::handler());
+        new().build().await.unwrap();
+        let running = old().start().await;
+        publish(sandbox, "m-1", "Paid").await;
+        publish(sandbox, "m-2", "Refunded").await;
+        sandbox.until_count(1, "ledger").await;
+        sandbox.until_count(0, UNSENT).await;
+        let overdue = format!(
+            "UPDATE inbox_messages SET next_attempt_at = {}",
+            Db::in_seconds(-3600)
+        );
+        sandbox.until_count(1, UNFINISHED).await;
+        sandbox
+            .until_count(1, "inbox_messages WHERE status = 'pending'")
+            .await;
+        sandbox.run(&overdue).await;
+        let alert = until_listed(sandbox, 1, AlertKind::MessageUnmatched)
+            .await
+            .text();
+        assert!(
+            alert.contains("outbox unsubscribe booked billing --type Refunded"),
+            "{alert}"
+        );
+        running.stop().await;
+
+        let running = new().start().await;
+        until_finished(sandbox).await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
+
+        let outbox = sandbox.admin().await.outbox();
+        assert!(
+            outbox
+                .unsubscribe("booked", "billing", Some("Refunded"), "ada")
+                .await
+                .unwrap()
+        );
+        let running = old().start().await;
+        publish(sandbox, "m-3", "Refunded").await;
+        publish(sandbox, "m-4", "Paid").await;
+        until_finished(sandbox).await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1", "m-2", "m-4"]);
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_canary_with_a_local_source_takes_no_message_for_the_broker() {
+        let sandbox = &Db::fresh(4).await;
+        let canary = local(sandbox).register(inline::handler()).start().await;
+        publish_to_broker(sandbox, "booked", "e-1").await;
+        publish(sandbox, "m-1", "Paid").await;
+        sandbox.until_count(1, "ledger").await;
+        assert_eq!(
+            sandbox
+                .count("inbox_outbox WHERE attempts = 0 AND status = 'pending'")
+                .await,
+            1
+        );
+        canary.stop().await;
+
+        let old = process(sandbox).relay(sandbox.broker.clone()).start().await;
+        publish_to_broker(sandbox, "booked", "e-2").await;
+        sandbox.until_count(2, SENT).await;
+        old.stop().await;
+        assert_eq!(sandbox.broker.queue_state("booked").ready, 2);
+        assert_eq!(sandbox.ledger().await, ["m-1"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_resend_gives_a_new_consumer_no_old_message() {
+        let sandbox = &Db::fresh(4).await;
+        let billing = || {
+            local(sandbox)
+                .relay(sandbox.broker.clone())
+                .register(inline::handler())
+        };
+        let running = billing().start().await;
+        publish(sandbox, "m-1", "Paid").await;
+        publish_to_broker(sandbox, "events", "e-1").await;
+        until_finished(sandbox).await;
+        running.stop().await;
+
+        let running = billing().register(stored::handler()).start().await;
+        let outbox = sandbox.admin().await.outbox();
+        outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+        until_finished(sandbox).await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1"]);
+        assert_eq!(sandbox.broker.queue_state("events").ready, 2);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_is_found_and_erased_with_its_cause_but_not_while_it_waits() {
+        let sandbox = &Db::fresh(4).await;
+        let books = || local(sandbox).register(look_up::handler());
+        books().build().await.unwrap();
+        let orders = SourceConfig::new(sandbox.broker.queue("orders"));
+        let shop = process(sandbox).source("orders", orders.tenant(Place::header("tenant")));
+        let shop = shop.state(IsLocal(true)).register(forward::handler());
+        let shop = shop.relay(sandbox.broker.clone()).start().await;
+        sandbox.deliver(order("m-1").header("tenant", "acme")).await;
+        sandbox.until_count(1, "inbox_messages").await;
+        shop.stop().await;
+
+        let admin = sandbox.admin().await;
+        let cause = Filter::new().all_consumers().message_ids(["m-1"]);
+        let tenant = Filter::new().all_consumers().tenant("acme");
+        for filter in [&tenant, &cause] {
+            let refusal = admin.erase(filter, "ada").await;
+            assert!(
+                matches!(refusal, Err(AdminError::Unfinished { .. })),
+                "{refusal:?}"
+            );
+            let found = admin.find(filter).await.unwrap();
+            let is_waiting = |kind| matches!(kind, RecordKind::Waiting(_));
+            assert!(found.iter().any(|it| is_waiting(it.kind)), "{found:?}");
+        }
+        let running = books().start().await;
+        until_finished(sandbox).await;
+        running.stop().await;
+        let with_payload = "inbox_messages WHERE length(payload) > 0";
+        assert_eq!(sandbox.count(with_payload).await, 1);
+        sandbox.run("DELETE FROM inbox_outbox").await;
+        admin.erase(&cause, "ada").await.unwrap();
+        assert_eq!(sandbox.count(with_payload).await, 0);
+        assert_eq!(
+            sandbox.count("inbox_steps WHERE length(result) = 0").await,
+            1
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_repeated_id_is_a_duplicate_or_a_collision_unless_its_tenant_differs() {
+        let sandbox = &Db::fresh(4).await;
+        let books = local(sandbox).register(stored::handler());
+        let acme = Tenant::new("acme").unwrap();
+        for _ in 0..2 {
+            publish(sandbox, "m-1", "Paid").await;
+        }
+        publish_with(sandbox, "booked", "m-1", |it| it.local().tenant(&acme)).await;
+        let mut tx = sandbox.pool.begin().await.unwrap();
+        let other = tx.publish_bytes("booked", r#"{"account":"acc-1","amount":7}"#);
+        other.local().id("m-1").message_type("Paid").await.unwrap();
+        tx.commit().await.unwrap();
+        let running = books.dead_letter_collisions().start().await;
+        until_finished(sandbox).await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1"; 2]);
+        assert_eq!(sandbox.dead_letters().await, ["collision"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_type_that_nobody_takes_is_dead_lettered_or_ignored_and_blocks_no_key() {
         let sandbox = &Db::fresh(4).await;
         let billing = || local(sandbox).register(inline::handler());
-        let newer = || billing().register(refund::handler());
-        newer().build().await.unwrap();
-        let old = billing().start().await;
-        publish(sandbox, "booked", "m-1", "Refunded").await;
-        publish(sandbox, "booked", "m-2", "Paid").await;
-        sandbox
-            .until_count(1, "inbox_messages WHERE delayed_since IS NOT NULL")
-            .await;
-        old.stop().await;
-        let new = newer().start().await;
-        sandbox.until_count(2, "ledger").await;
-        new.stop().await;
+        billing().ignore(["Viewed"]).build().await.unwrap();
+        let relay = process(sandbox).relay(sandbox.broker.clone()).start().await;
+        for (id, message_type) in [("m-1", "Refunded"), ("m-2", "Viewed"), ("m-3", "Paid")] {
+            publish(sandbox, id, message_type).await;
+        }
+        sandbox.until_count(0, UNSENT).await;
+        relay.stop().await;
+        assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
 
-        let expired = r#"{"booked":{"is_local":true,"consumers":{"billing":{"Refunded":0}}}}"#;
-        sandbox
-            .run(&format!(
-                "UPDATE inbox_relay SET destinations = '{expired}'"
-            ))
+        let running = billing().ignore(["Refunded"]).start().await;
+        let other_role = local(sandbox)
+            .register(other_refund::handler())
+            .start()
             .await;
-        let old = billing().start().await;
-        publish(sandbox, "booked", "m-3", "Refunded").await;
-        sandbox.until_count(1, "inbox_dead_letters").await;
-        old.stop().await;
-        assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
+        sandbox.until_count(1, "ledger").await;
+        let (letters, all) = (
+            sandbox.admin().await.dead_letters(),
+            Filter::new().all_consumers(),
+        );
+        letters.replay_all(&all, "ada", drop).await.unwrap();
+        sandbox.until_count(2, "ledger").await;
+        tokio::join!(running.stop(), other_role.stop());
+        assert_eq!(sandbox.ledger().await, ["m-3", "m-1"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_key_holds_up_no_message_of_a_handler_without_an_order() {
+        let sandbox = &Db::fresh(4).await;
+        let running = local(sandbox).register(look_up::handler()).start().await;
+        for id in ["early", "m-1"] {
+            publish(sandbox, id, "Paid").await;
+        }
+        sandbox.until_count(1, "ledger").await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_settings_of_a_relay_do_not_change_the_id() {
+        let sandbox = &Db::fresh(4).await;
+        let books = || local(sandbox).register(stored::handler());
+        for relay in [books(), books().tenant(Place::header("tenant"))] {
+            publish_with(sandbox, "booked", "m-1", |it| {
+                it.local().header("tenant", "acme")
+            })
+            .await;
+            let running = relay.start().await;
+            until_finished(sandbox).await;
+            running.stop().await;
+        }
+        assert_eq!(sandbox.ledger().await, ["m-1"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -142,28 +407,17 @@ on_each_database!(
         books().build().await.unwrap();
         let ids = Vec::from_iter((0..8).map(|n| format!("m-{n}")));
         for id in &ids {
-            publish(sandbox, "booked", id, "Paid").await;
+            publish(sandbox, id, "Paid").await;
         }
         let relay = local(sandbox).start().await;
-        sandbox.until_count(8, SENT).await;
+        sandbox.until_count(8, "inbox_messages").await;
         relay.stop().await;
-        assert_eq!(
-            sandbox
-                .count("inbox_messages WHERE status = 'pending'")
-                .await,
-            1
-        );
         let head = sandbox.number("SELECT min(id) FROM inbox_messages").await;
-        sandbox
-            .admin()
-            .await
-            .messages()
-            .dead_letter(head, "ada")
-            .await
-            .unwrap();
+        let messages = sandbox.admin().await.messages();
+        messages.dead_letter(head, "ada").await.unwrap();
 
         let (one, other) = (books().start().await, books().start().await);
-        sandbox.until_count(0, UNFINISHED).await;
+        sandbox.until_count(7, "ledger").await;
         tokio::join!(one.stop(), other.stop());
         assert_eq!(sandbox.ledger().await, ids[1..]);
     }
@@ -177,60 +431,92 @@ on_each_database!(
         sandbox
             .run("ALTER TABLE inbox_messages RENAME TO away")
             .await;
-        publish(sandbox, "booked", "m-1", "Paid").await;
-        publish(sandbox, "events", "e-1", "Paid").await;
+        publish(sandbox, "m-1", "Paid").await;
+        publish_to_broker(sandbox, "events", "e-1").await;
         sandbox.until_count(1, SENT).await;
         sandbox
             .run("ALTER TABLE away RENAME TO inbox_messages")
             .await;
-        sandbox.until_count(2, SENT).await;
 
         let billing = billing().start().await;
-        sandbox.until_count(0, UNFINISHED).await;
+        until_finished(sandbox).await;
         tokio::join!(relay.stop(), billing.stop());
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.broker.queue_state("events").ready, 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_destination_moves_to_a_broker_without_doubling_a_message() {
+    async fn a_destination_moves_to_a_broker_and_back_with_ordinary_deploys() {
         let sandbox = &Db::fresh(4).await;
-        let old = local(sandbox).register(inline::handler()).start().await;
-        // This version has no broker, so the first message must wait without holding up the second.
-        publish(sandbox, "events", "e-1", "Paid").await;
-        let mut tx = sandbox.pool.begin().await.unwrap();
-        let message = tx.publish_bytes("booked", order("m-1").payload).id("m-1");
-        message
-            .message_type("Paid")
-            .delay(Duration::from_millis(1))
-            .await
-            .unwrap();
-        tx.commit().await.unwrap();
-        sandbox.until_count(1, "ledger").await;
-        let outbox = sandbox.admin().await.outbox();
-        outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
-        sandbox.until_count(1, SENT).await;
-        old.stop().await;
-
-        let queue = SourceConfig::new(sandbox.broker.queue("booked"));
-        let new = process(sandbox)
-            .source("booked", queue.id([Place::CloudEventId, Place::IdProperty]))
-            .register(inline::handler())
-            .relay(sandbox.broker.clone())
-            .start()
+        let version = |is_local| {
+            let booked = match is_local {
+                true => SourceConfig::local(),
+                false => SourceConfig::new(sandbox.broker.queue("booked")),
+            };
+            process(sandbox)
+                .source("orders", sandbox.broker.queue("orders"))
+                .source("booked", booked)
+                .relay(sandbox.broker.clone())
+                .state(IsLocal(is_local))
+                .register(forward::handler())
+                .register(inline::handler())
+        };
+        for (number, is_local) in [(1, true), (2, false), (3, true)] {
+            let running = version(is_local).start().await;
+            // After a restore, the handler publishes again for the earlier messages, by the other route.
+            sandbox
+                .run("DELETE FROM inbox_processed_messages WHERE consumer_name = 'shop'")
+                .await;
+            for earlier in 1..=number {
+                sandbox.deliver(order(&format!("m-{earlier}"))).await;
+            }
+            eventually("the effect", || async {
+                sandbox.ledger_total().await >= number
+            })
             .await;
-        publish(sandbox, "booked", "m-2", "Paid").await;
-        sandbox.until_count(3, SENT).await;
-        assert!(outbox.set_local("booked", false, "ada").await.unwrap());
-        publish(sandbox, "booked", "m-1", "Paid").await;
-        eventually("the copy is acked", || async { sandbox.acks("m-1") == 1 }).await;
-        sandbox.until_count(0, UNFINISHED).await;
-        new.stop().await;
-        assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
-        assert_eq!(sandbox.acks("m-2"), 0);
-        assert_eq!(sandbox.broker.queue_state("events").ready, 1);
+            until_finished(sandbox).await;
+            sandbox.until_acked().await;
+            running.stop().await;
+            assert_eq!(sandbox.ledger_total().await, number);
+        }
     }
 );
+
+#[inbox_handler(
+    consumer = "books",
+    mode = "stored",
+    id = "payload:/id",
+    order_by = "payload:/account",
+    not_before = "payload:/due"
+)]
+async fn opinionated(_order: OrderPlaced, _tx: &mut Tx<sqlx::Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_consumers_own_rules_are_refused_with_the_publishers_way_to_say_the_same() {
+    let sandbox = &sqlx::Sqlite::fresh(4).await;
+    let source = SourceConfig::local()
+        .id([Place::IdProperty])
+        .id_scope("local")
+        .tenant(Place::header("tenant"))
+        .message_type(Place::header("kind"))
+        .transform(|envelope| async { Ok::<_, HandlerError>(envelope) });
+    let inbox = process(sandbox)
+        .source("booked", source)
+        .register(opinionated::handler());
+    let error = inbox.build().await.unwrap_err().to_string();
+    let of_source = ["id", "id_scope", "tenant", "message_type", "transform"]
+        .map(|it| format!("remove `.{it}(..)`"));
+    let of_handler = ["id", "order_by", "not_before"].map(|it| format!("its `{it}` cannot apply"));
+    for part in of_source.iter().chain(&of_handler) {
+        assert!(error.contains(part), "{part}: {error}");
+    }
+    assert!(
+        error.contains("`.delay(..)`") && error.contains("`from`"),
+        "{error}"
+    );
+}
 
 mod restarts {
     use super::*;
@@ -260,13 +546,12 @@ mod restarts {
                 let other = Box::pin(books().build()).await.unwrap();
                 let other = tokio::spawn(other.run_until(std::future::pending::<()>()));
                 for id in ids {
-                    publish(sandbox, "booked", id, "Paid").await;
+                    publish(sandbox, id, "Paid").await;
                 }
                 other.abort();
                 outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
             }
-            sandbox.until_count(45, SENT).await;
-            sandbox.until_count(0, UNFINISHED).await;
+            until_finished(sandbox).await;
             steady.stop().await;
             assert_eq!(sandbox.ledger().await, ids);
         }

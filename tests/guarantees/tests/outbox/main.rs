@@ -7,6 +7,8 @@ mod post;
 mod producer;
 
 #[cfg(feature = "servers")]
+mod begun;
+#[cfg(feature = "servers")]
 mod brokers;
 #[cfg(feature = "servers")]
 mod history;

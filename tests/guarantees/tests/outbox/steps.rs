@@ -500,7 +500,7 @@ async fn changed_or_misused_steps_are_reported_and_nothing_is_called() {
     assert_eq!(
         producer
             .sandbox
-            .count("inbox_steps WHERE result IS NULL")
+            .count("inbox_steps WHERE result IS NULL AND leased_until > '2000-01-01'")
             .await,
         0,
         "a lease is left"

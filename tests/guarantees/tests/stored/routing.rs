@@ -158,7 +158,8 @@ on_each_database_tiered!(
                 .messages()
                 .reassign(&untyped, "ada")
                 .await
-                .unwrap(),
+                .unwrap()
+                .moved,
             1
         );
         fleet
@@ -208,7 +209,8 @@ on_each_database_tiered!(
             messages
                 .reassign(&from.to_source("invoices"), "ada")
                 .await
-                .unwrap(),
+                .unwrap()
+                .moved,
             2
         );
         fleet.expect_in_order(&["a-1", "a-2", "b-1"]).await;
@@ -310,7 +312,8 @@ on_each_database_tiered!(
             messages
                 .reassign(&from.clone().to_consumer("audit"), "ada")
                 .await
-                .unwrap(),
+                .unwrap()
+                .moved,
             0
         );
         fleet.run_until_left(fleet.worker(STORED), 0).await;
@@ -324,7 +327,8 @@ on_each_database_tiered!(
             messages
                 .reassign(&from.to_source("us"), "ada")
                 .await
-                .unwrap(),
+                .unwrap()
+                .moved,
             0
         );
     }
@@ -395,7 +399,8 @@ on_each_database_tiered!(
                 .messages()
                 .reassign(&renamed, "ada")
                 .await
-                .unwrap(),
+                .unwrap()
+                .moved,
             3
         );
         eventually("every row has ended", || async {

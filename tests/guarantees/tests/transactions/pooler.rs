@@ -67,7 +67,7 @@ async fn commit(
 }
 
 /// Returns the options for connecting to a test's database through the pooler.
-fn through_pooler(sandbox: &Sandbox<Postgres>) -> PgConnectOptions {
+pub(super) fn through_pooler(sandbox: &Sandbox<Postgres>) -> PgConnectOptions {
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
     let direct = sandbox.pool.connect_options();
     pooler.database(direct.get_database().unwrap())
@@ -592,7 +592,7 @@ async fn steps_outbox_and_relay_work_and_leave_the_sessions_untouched() {
 }
 
 #[tokio::test]
-async fn a_local_message_is_delivered_and_resent() {
+async fn a_local_message_is_delivered() {
     let sandbox = Postgres::fresh(2).await;
     let neighbors = Neighbors::start(&sandbox).await;
     let running = Inbox::builder(pool(through_pooler(&sandbox)))
@@ -606,19 +606,13 @@ async fn a_local_message_is_delivered_and_resent() {
     let mut tx = sandbox.pool.begin().await.unwrap();
     let message = tx.publish_bytes("orders", order("m-1").payload).id("m-1");
     message
+        .local()
         .key("ada")
         .message_type("OrderPlaced")
         .await
         .unwrap();
     tx.commit().await.unwrap();
     sandbox.until_count(1, "ledger").await;
-
-    let outbox = sandbox.admin().await.outbox();
-    outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
-    sandbox
-        .until_count(1, "inbox_outbox WHERE status = 'sent'")
-        .await;
-    sandbox.until_count(0, "inbox_messages").await;
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;
     neighbors.assert_undisturbed();

@@ -15,6 +15,8 @@
 //! relay with stale results can send duplicates, but never out of order. `next_attempt_at` only says when to read a
 //! key's queue again. The first row of each queue has one, unless it is dead.
 //!
+//! A local message takes the same path, but is deleted as soon as it is sent.
+//!
 //! Rows that an operator sends again follow the rules in `resend.rs` instead.
 
 #[cfg(feature = "admin")]

@@ -39,6 +39,8 @@ pub struct OutboxEntry {
     pub tenant: Option<String>,
     /// The destination, such as a topic or a queue.
     pub destination: String,
+    /// Whether the destination is a [local source](crate::SourceConfig::local), rather than a place at the broker.
+    pub is_local: bool,
     /// The ordering key whose later messages wait for this one.
     pub blocked_key: Option<String>,
     /// When the message was written. If a scheduled message has had to wait further, this is when its delay ended.
@@ -60,6 +62,7 @@ impl OutboxEntry {
             id: OutboxId(row.integer("id")?),
             message_id: row.text("message_id")?,
             destination: row.text("destination")?,
+            is_local: row.flag("is_local")?,
             blocked_key: blocked_key.map(|key| without_tenant(&key, tenant.as_deref())),
             tenant,
             created_at: row.time("created_at_micros")?,
@@ -78,7 +81,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<Vec<OutboxEntry>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
         let select = Query::<Db>::new(format!(
-            "SELECT id, message_id, destination, blocked_key, {}, attempts, failure, tenant FROM {} WHERE {} LIMIT $2",
+            "SELECT id, message_id, destination, is_local, blocked_key, {}, attempts, failure, tenant FROM {} \
+             WHERE {} LIMIT $2",
             as_micros::<Db>("created_at"),
             self.table,
             state.oldest_first(&format!("AND id > $1{}", filter.period::<Db>("created_at"))),

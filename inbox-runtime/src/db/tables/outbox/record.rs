@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::rows::OutboxRows;
 use super::take::{Marked, Round};
 use crate::db::driver::dialect::{Dialect, has_id, id_list};
-use crate::db::driver::query::{Query, changed};
+use crate::db::driver::query::{Query, changed, run};
 use crate::db::driver::templates::SharedSql;
 use crate::db::values::failure_text::FailureText;
 
@@ -66,6 +66,16 @@ impl PublishOutcome {
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
+    /// Marks a point in the round's transaction that it can return to without losing its lock.
+    pub(crate) async fn set_savepoint(&mut self) -> sqlx::Result<()> {
+        run::<Db>(self.conn, "SAVEPOINT unsent").await
+    }
+
+    /// Undoes the changes since the latest [`set_savepoint`](Self::set_savepoint).
+    pub(crate) async fn roll_back_to_savepoint(&mut self) -> sqlx::Result<()> {
+        run::<Db>(self.conn, "ROLLBACK TO SAVEPOINT unsent").await
+    }
+
     /// Marks a round's rows as sent while they are in flight, so that the database and the broker work in parallel.
     ///
     /// The marks are invisible until the commit, and [`record`](Self::record) undoes them unless all were confirmed.
@@ -74,7 +84,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         round: &mut Round,
         rows: Vec<i64>,
     ) -> sqlx::Result<()> {
-        changed::<Db>(self.conn, "SAVEPOINT unmarked".to_owned()).await?;
+        self.set_savepoint().await?;
         round.marked_ahead = Some(self.mark_unblocked_sent(rows).await?);
         Ok(())
     }
@@ -111,6 +121,16 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             .await
     }
 
+    /// Deletes local messages that were [recorded](Self::record) as sent. Their consumers now have the only copies, so
+    /// no resend, erasure or purge has to consider these.
+    pub(crate) async fn remove_delivered(&mut self, rows: &[i64]) -> sqlx::Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let delete = Db::delete_by_id(self.table, &id_list(rows.iter().copied()));
+        changed::<Db>(self.conn, delete).await.map(drop)
+    }
+
     /// Marks confirmed rows as sent, except those of blocked keys. Most rounds have none, and need no other statement.
     async fn mark_sent(
         &mut self,
@@ -125,7 +145,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             if marked.wanted == sent.len() {
                 return Ok(marked);
             }
-            changed::<Db>(self.conn, "ROLLBACK TO SAVEPOINT unmarked".to_owned()).await?;
+            self.roll_back_to_savepoint().await?;
         }
         self.mark_unblocked_sent(sent).await
     }

@@ -61,6 +61,8 @@ pub(crate) struct OutboxRows<'c, Db: Dialect> {
     pub(super) conn: &'c mut Db::Connection,
     pub(super) statements: &'c Db::Statements,
     pub(super) table: &'c str,
+    /// Empty, or the condition for the rows that a relay takes.
+    pub(super) scope: &'static str,
 }
 
 impl<'c, Db: Dialect> OutboxRows<'c, Db> {
@@ -70,7 +72,16 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
             conn,
             statements,
             table,
+            scope: "",
         }
+    }
+
+    /// Limits [`status`](Self::status) and [`take`](Self::take) to local messages, unless the relay has a publisher.
+    pub(crate) const fn for_relay(mut self, has_publisher: bool) -> Self {
+        if !has_publisher {
+            self.scope = "AND is_local = 1";
+        }
+        self
     }
 
     /// Takes the lock that guards the keys' queues. A relay holds it while sending, so that others send no duplicates.

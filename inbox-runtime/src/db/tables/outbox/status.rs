@@ -84,15 +84,18 @@ impl<Db: Storage> OutboxRows<'_, Db> {
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Checks for work without taking locks.
     pub(crate) async fn status(&mut self, from: OutboxPosition) -> sqlx::Result<OutboxStatus> {
+        let scope = self.scope;
         let pending = match from.pending {
-            0 => OutboxState::Pending.oldest_first(""),
+            0 => OutboxState::Pending.oldest_first(scope),
             id => format!(
-                "(status, id) >= ('pending', {id}) AND status <= 'pending' AND status <> 'sent' ORDER BY status, id"
+                "(status, id) >= ('pending', {id}) AND status <= 'pending' AND status <> 'sent' {scope} \
+                 ORDER BY status, id"
             ),
         };
         let select = format!(
             "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1) AS first_pending, \
-             (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} ORDER BY next_attempt_at LIMIT 1) AS first_due, \
+             (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} {scope} \
+              ORDER BY next_attempt_at LIMIT 1) AS first_due, \
              (SELECT id FROM {table} WHERE {resending} LIMIT 1) AS first_resent, \
              (SELECT max(id) FROM {table}) AS last_id, {now} AS now_micros",
             table = self.table,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use inbox_core::__internal::{InvalidDocument, deduplication_id};
 use inbox_core::Envelope;
+use inbox_core::outbox::TENANT_ID;
 
 use super::rows::{OutboxRows, OutboxState};
 use super::status::OutboxPosition;
@@ -15,8 +16,6 @@ use crate::db::driver::dialect::{Dialect, age, as_micros, has_id, list};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::templates::Template;
 use crate::db::tables::position::Position;
-use crate::db::tables::relay::RelayRows;
-use crate::db::values::local::Destinations;
 
 /// The maximum number of rows that one query reads.
 const ROWS: usize = 1024;
@@ -42,7 +41,10 @@ pub(crate) struct ResendPosition {
 pub(crate) struct OutboxMessage {
     pub(crate) row: i64,
     pub(crate) destination: String,
-    tenant: Option<String>,
+    pub(crate) is_local: bool,
+    pub(crate) tenant: Option<String>,
+    /// The stored id of the message whose handler published this one.
+    pub(crate) caused_by: Option<String>,
     /// The ordering key, joined with the tenant.
     pub(crate) key: Option<String>,
     /// The message, or an error if its stored headers were corrupted.
@@ -62,10 +64,23 @@ pub(crate) struct OutboxMessage {
 }
 
 impl OutboxMessage {
-    /// Reads a missing tenant from `header`, whose name a transaction outside a handler did not know.
-    pub(crate) fn find_tenant(&mut self, header: &str) {
-        if let (None, Ok(envelope)) = (&self.tenant, &self.envelope) {
-            self.tenant = envelope.headers.get_str(header).map(str::to_owned);
+    /// Reads a missing tenant from the inbox's `header`, whose name a transaction outside a handler did not know.
+    ///
+    /// Every relay must give a local message the same id, so only [`TENANT_ID`] counts for it. Its tenant ends up in that
+    /// header, where any role finds it to identify the message again.
+    pub(crate) fn find_tenant(&mut self, header: Option<&str>) {
+        let Ok(envelope) = &mut self.envelope else {
+            return;
+        };
+        let header = if self.is_local {
+            Some(TENANT_ID)
+        } else {
+            header
+        };
+        let found = || envelope.headers.get_str(header?).map(str::to_owned);
+        self.tenant = self.tenant.take().or_else(found);
+        if let Some(tenant) = self.tenant.clone().filter(|_| self.is_local) {
+            envelope.headers.set(TENANT_ID, tenant);
         }
     }
 
@@ -86,7 +101,9 @@ impl OutboxMessage {
         Ok(Self {
             row: row.integer(0)?,
             destination: row.text(1)?,
+            is_local: row.flag(11)?,
             tenant: row.optional_text(10)?,
+            caused_by: row.optional_text(12)?,
             key: row.optional_text(2)?,
             envelope: Envelope::from_document(&row.text(3)?, row.bytes(4)?),
             is_new: false,
@@ -105,9 +122,6 @@ impl OutboxMessage {
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     messages: Vec<OutboxMessage>,
-    /// Whether any destination was ever local. This comes with the messages, so that other outboxes need no statement.
-    has_local: bool,
-    pub(crate) local: Destinations,
     /// Whether the round hit a limit, so that more messages may be ready.
     pub(crate) is_full: bool,
     /// Whether more pending messages may be ready.
@@ -154,17 +168,12 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             self.take_resent(from, &mut round).await?;
         }
         self.read_large_payloads(&mut round).await?;
-        if round.has_local || resends.is_some() {
-            let mut record = RelayRows::<Db>::new(self.conn, self.statements);
-            round.local = record.get().await?.destinations;
-            round.local.retain(|_, destination| destination.is_local);
-        }
         let messages = std::mem::take(&mut round.messages);
         Ok((round, messages))
     }
 
     async fn take_pending(&mut self, from: i64, round: &mut Round) -> sqlx::Result<()> {
-        let select = Query::<Db>::new(fill(&Db::sql(self.statements).take_pending, "", ""));
+        let select = Query::<Db>::new(fill(&Db::sql(self.statements).take_pending, "", self.scope));
         let messages = self.read(select.integer(from), round).await?;
         round.has_more_new = messages.len() == ROWS;
         for message in messages {
@@ -189,7 +198,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<()> {
         let sql = Db::sql(self.statements);
         let mut queued = BTreeSet::new();
-        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except(skipped)));
+        let except = format!("{} {}", self.scope, except(skipped));
+        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except));
         let due = skipped.iter().map(String::as_str).fold(due, Query::text);
         for message in self.read(due.uncached(), round).await? {
             if message.is_queued {
@@ -224,7 +234,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let start = format!("AND id >= {} {}", from.row, except(&from.skipped));
         let select = Query::<Db>::new(format!(
             "SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {SMALL} THEN payload END, \
-             attempts, {}, length(payload), blocked_key, 1 AS is_ready, tenant, {} FROM {} WHERE {} LIMIT {RESENT_ROWS}",
+             attempts, {}, length(payload), blocked_key, 1 AS is_ready, tenant, is_local, caused_by, {} \
+             FROM {} WHERE {} LIMIT {RESENT_ROWS}",
             age::<Db>("unroutable_since"),
             as_micros::<Db>("resent_at"),
             self.table,
@@ -248,9 +259,6 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     ) -> sqlx::Result<Vec<OutboxMessage>> {
         let rows = select.all(self.conn).await?;
         round.is_full |= rows.len() == ROWS;
-        if let Some(row) = rows.first() {
-            round.has_local |= row.flag("has_local")?;
-        }
         rows.iter().map(OutboxMessage::read).collect()
     }
 
@@ -284,13 +292,13 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 }
 
-/// Returns the condition that skips these destinations, which must be the statement's parameters.
+/// Returns the condition that skips these destinations at the broker, which must be the statement's parameters.
 fn except(skipped: &[String]) -> String {
     if skipped.is_empty() {
         return String::new();
     }
     let names = list(1..=skipped.len(), |n| format!("${n}"));
-    format!("AND destination NOT IN ({names})")
+    format!("AND (is_local = 1 OR destination NOT IN ({names}))")
 }
 
 /// Fills in the placeholders of `take_pending` or `take_due`.

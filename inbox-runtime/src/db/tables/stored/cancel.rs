@@ -72,6 +72,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
             formatted: None,
             recorded_type: message.message_type.as_deref().map(Box::from),
             needs_transform: message.needs_transform,
+            caused_by: message.caused_by.as_deref().map(Box::from),
+        };
+        let why = match message.steps.join("`, `") {
+            names if names.is_empty() => why.to_owned(),
+            names => format!("{why}; it had begun `{names}`, which may have taken effect"),
         };
         let text = match &entry.failure {
             Some(failure) => FailureText::new(format!("{why}; its last error was: {failure}")),

@@ -132,7 +132,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .integer(0)
             .text(entry.message_type.as_deref())
             .time(key.created_at)
-            .text(None);
+            .text(None)
+            .id(letter.caused_by.as_deref());
         let is_queued = park
             .execute(self.conn)
             .await

@@ -110,6 +110,7 @@ pub(crate) struct LeasedMessage {
     /// The source that first delivered the message.
     pub(crate) source: String,
     pub(crate) message_type: Option<String>,
+    pub(crate) caused_by: Option<String>,
     pub(crate) unidentified: Option<Unidentified>,
     /// The message, or an error if its stored headers were corrupted.
     pub(crate) received: Result<Received, InvalidDocument>,
@@ -145,6 +146,7 @@ impl LeasedMessage {
                 .transpose()?,
             message_id,
             message_type: row.optional_text(12)?,
+            caused_by: row.optional_text(13)?,
             source: row.text(2)?,
             received: Received::from_document(&row.text(3)?, payload.clone()),
             ordering_key: row.optional_text(4)?.as_deref().map(StoredKey::new),

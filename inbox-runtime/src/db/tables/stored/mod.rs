@@ -11,7 +11,6 @@ mod cancel;
 #[cfg(feature = "admin")]
 mod dead;
 pub(in crate::db) mod lease;
-mod local;
 #[cfg(feature = "admin")]
 mod lost;
 mod message;
@@ -45,7 +44,7 @@ pub(crate) use notify::Notification;
 pub(crate) use park::WaitingMessage;
 pub(in crate::db) use poll::IS_CLAIMED;
 #[cfg(feature = "admin")]
-pub use reassign::Reassignment;
+pub use reassign::{ReassignReport, Reassignment};
 pub(crate) use receipt::{StoreOutcome, StoredCopy};
 #[cfg(feature = "admin")]
 pub use replay::{ReplayRecord, ReplayRequest};

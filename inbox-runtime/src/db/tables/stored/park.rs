@@ -34,6 +34,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .text(message.content.message_type().as_deref())
             .time(message.key.created_at)
             .text(error.map(FailureText::as_str))
+            .id(message.content.caused_by)
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;

@@ -11,6 +11,7 @@ use crate::db::database::Storing;
 use crate::db::driver::dialect::as_micros;
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::claim::{self, ClaimKey};
+use crate::db::values::row_id::WaitingId;
 use crate::db::values::unidentified::Origin;
 
 /// The number of rows per transaction. Each takes a few statements.
@@ -75,8 +76,9 @@ impl Reassignment {
 
     /// Gives the messages to another consumer, which identifies and deduplicates them like new deliveries.
     ///
-    /// They lose their attempts, their step results and their positions in their ordering keys. Messages that the
-    /// first consumer has already processed do not move.
+    /// They lose their attempts and their positions in their ordering keys. A message does not move if the first
+    /// consumer has processed it or has begun one of its [steps](crate::Steps), because the other consumer would repeat
+    /// that work under other idempotency keys. [`ReassignReport::left`] lists such messages.
     pub fn to_consumer(mut self, name: impl Into<String>) -> Self {
         self.to_consumer = Some(name.into());
         self
@@ -104,6 +106,46 @@ impl fmt::Display for Reassignment {
     }
 }
 
+/// The result of [`Messages::reassign`](crate::admin::Messages::reassign). The `Display` output is a one-line summary.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(report: inbox_runtime::admin::ReassignReport) {
+/// println!("{} moved, {} left", report.moved, report.left.len());
+/// # }
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReassignReport {
+    /// The number of messages that were moved.
+    pub moved: u64,
+    /// The messages that were left, because they might otherwise take effect twice.
+    ///
+    /// Finish them with a version that still has their handler, or [dead-letter](crate::admin::Messages::dead_letter)
+    /// them.
+    pub left: Vec<WaitingId>,
+}
+
+impl fmt::Display for ReassignReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const MAX_SHOWN: usize = 20;
+        write!(f, "{} reassigned", self.moved)?;
+        if self.left.is_empty() {
+            return Ok(());
+        }
+        let ids = self.left.iter().take(MAX_SHOWN).map(|id| format!(" {id}"));
+        write!(
+            f,
+            "; {} left, because a message that has begun a step, was processed or would get another id could take \
+             effect twice; to finish them, start a version that still has their handler, or else check their effects \
+             and run `inbox waiting dead-letter{}`",
+            self.left.len(),
+            String::from_iter(ids),
+        )
+    }
+}
+
 /// A locked row that a reassignment selects.
 struct Selected {
     id: i64,
@@ -128,7 +170,7 @@ impl Selected {
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
-    /// Reassigns a batch of rows after the id `after`. Returns the number moved, and the last id examined.
+    /// Reassigns a batch of rows after the id `after`. Also returns the last id examined.
     ///
     /// `keeps_ids` says whether an unidentified message gets the same id afterward.
     pub(crate) async fn reassign(
@@ -136,19 +178,20 @@ impl<Db: Storing> StoredRows<'_, Db> {
         change: &Reassignment,
         keeps_ids: bool,
         after: i64,
-    ) -> sqlx::Result<(u64, Option<i64>)> {
+    ) -> sqlx::Result<(ReassignReport, Option<i64>)> {
         let from = change.consumer.as_str();
         let to = change.to_consumer.as_deref().filter(|to| *to != from);
         self.lock_recipients().await?;
         self.lock_order(from).await?;
         let rows = self.select(change, after).await?;
-        let (mut moved, mut keys) = (0, Vec::new());
+        let (mut report, mut keys) = (ReassignReport::default(), Vec::new());
         for row in &rows {
             let might_run_twice = match to {
-                Some(_) => row.is_rerun || self.is_claimed(from, row).await?,
+                Some(_) => row.is_rerun || self.has_begun(from, row).await?,
                 None => row.message_id.is_none() && !keeps_ids,
             };
             if might_run_twice {
+                report.left.push(WaitingId(row.id));
                 continue;
             }
             let update = Query::<Db>::new(format!(
@@ -163,10 +206,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 self.change_consumer(row, from, to).await?;
                 keys.extend(row.ordering_key.as_deref());
             }
-            moved += 1;
+            report.moved += 1;
         }
         self.reorder(from, &keys).await?;
-        Ok((moved, rows.last().map(|row| row.id)))
+        Ok((report, rows.last().map(|row| row.id)))
     }
 
     async fn select(&mut self, change: &Reassignment, after: i64) -> sqlx::Result<Vec<Selected>> {
@@ -191,10 +234,18 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .collect()
     }
 
-    async fn is_claimed(&mut self, consumer: &str, row: &Selected) -> sqlx::Result<bool> {
+    /// Returns `true` if the consumer has a step or a claim of the message.
+    async fn has_begun(&mut self, consumer: &str, row: &Selected) -> sqlx::Result<bool> {
         let Some(message_id) = row.message_id.as_deref().map(StoredId::from_encoded) else {
             return Ok(false);
         };
+        if !self
+            .steps(consumer, Some(message_id.encoded()))
+            .await?
+            .is_empty()
+        {
+            return Ok(true);
+        }
         let key = ClaimKey {
             consumer,
             message_id,

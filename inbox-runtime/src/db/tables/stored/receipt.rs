@@ -4,11 +4,12 @@ use std::collections::HashMap;
 
 use inbox_core::__internal::PayloadHash;
 
-use super::message::NewMessage;
+use super::message::{NewMessage, StoredKey};
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::tables::claim::{ClaimKey, ExistingClaim, watermark};
+use crate::db::tables::position::Position;
 
 /// The result of storing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,15 +30,21 @@ pub(crate) struct StoredCopy {
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
-    /// Stores one consumer's messages in order. Their ids must be distinct.
+    /// Stores one consumer's messages in order, and [advances](Self::advance) their keys. Their ids must be distinct.
     ///
-    /// A message with an ordering key waits for [`advance`](Self::advance). If another process stores a copy
-    /// concurrently, this fails with a unique violation, and a retry finds the copy.
+    /// If another process stores a copy concurrently, this fails with a unique violation, and a retry finds the copy.
     pub(crate) async fn store(
         &mut self,
+        consumer: &str,
         batch: &[NewMessage<'_>],
+        reached: Position,
     ) -> sqlx::Result<Vec<StoreOutcome>> {
-        let known = self.known(batch).await?;
+        let keys = batch.iter().filter_map(|one| one.ordering_key);
+        let keys = Vec::from_iter(keys.map(StoredKey::as_str));
+        if !keys.is_empty() {
+            self.lock_order(consumer).await?;
+        }
+        let known = self.known(consumer, batch).await?;
         let new = batch
             .iter()
             .zip(&known)
@@ -53,11 +60,17 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 "a message was not stored; check the table for a trigger".to_owned(),
             ));
         }
+        if !keys.is_empty() {
+            self.advance(consumer, &keys, reached).await?;
+        }
         Ok(known)
     }
 
-    async fn known(&mut self, batch: &[NewMessage<'_>]) -> sqlx::Result<Vec<StoreOutcome>> {
-        let consumer = batch.first().map_or("", |first| first.message.key.consumer);
+    async fn known(
+        &mut self,
+        consumer: &str,
+        batch: &[NewMessage<'_>],
+    ) -> sqlx::Result<Vec<StoreOutcome>> {
         let ids: Vec<_> = batch
             .iter()
             .map(|one| one.message.key.message_id.encoded())

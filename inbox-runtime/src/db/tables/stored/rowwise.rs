@@ -31,14 +31,15 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
             .text(headers.as_str())
             .bytes(&message.content.original.payload)
             .text(kind.as_deref())
-            .id(received.ordering_key.map(StoredKey::as_str));
+            .id(received.ordering_key.map(StoredKey::as_str))
+            .id(message.content.caused_by);
     }
     insert.uncached().execute(conn).await
 }
 
 /// Returns the VALUES entry for row `n`.
 fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
-    const BOUND: usize = 7;
+    const BOUND: usize = 8;
     let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
     let created_at = time_literal::<Db>(received.message.key.created_at);
     let parameters = format!("{parameters}, {created_at}");

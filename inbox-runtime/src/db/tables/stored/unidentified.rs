@@ -14,13 +14,14 @@ use crate::db::database::Storing;
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::check_written;
+use crate::db::tables::relay::RelayRows;
 use crate::db::values::content::Content;
 use crate::db::values::dead_letter::DeadLetterEntry;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::unidentified::{Origin, Recipients, UNIDENTIFIED};
 
 /// The columns that hold a message, both here and in the dead letters.
-const CONTENT: &str = "source, message_type, headers, payload";
+const CONTENT: &str = "source, message_type, headers, payload, caused_by";
 
 /// The other columns that every insert sets.
 const NEW_ROW: &str =
@@ -50,7 +51,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         for consumer in consumers {
             let insert = origin.query::<Db>(format!(
                 "INSERT INTO {} ({NEW_ROW}, {CONTENT}, last_error) \
-                 VALUES ($1, $2, $3, $4, {}, {}, $6, $7, $8, $9, $10)",
+                 VALUES ($1, $2, $3, $4, {}, {}, $6, $7, $8, $9, $10, $11)",
                 self.table,
                 Db::CURRENT_TIME,
                 Db::now_plus("$5"),
@@ -63,6 +64,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 .text(message_type.as_deref())
                 .text(&*document)
                 .bytes(&content.original.payload)
+                .id(content.caused_by)
                 .text(error.map(FailureText::as_str));
             self.insert_copy(insert).await?;
         }
@@ -83,7 +85,20 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if select.optional(self.conn).await?.is_some() {
             return Ok(false);
         }
-        let recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
+        let mut recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
+        // A local message has no queue through which a role that has subscribed since then could get it.
+        let record = RelayRows::<Db>::new(self.conn, self.statements)
+            .get()
+            .await?;
+        for (consumer, subscription) in record.destinations.get(&entry.source).into_iter().flatten()
+        {
+            if subscription
+                .selecting(entry.message_type.as_deref())
+                .is_some()
+            {
+                recipients.add(consumer);
+            }
+        }
         let (consumers, recipients) = rows_for(entry.consumer.as_deref(), &recipients)?;
         for consumer in consumers {
             let insert = origin.query::<Db>(format!(
@@ -106,7 +121,6 @@ impl<Db: Storing> StoredRows<'_, Db> {
         takers: &Recipients,
     ) -> sqlx::Result<bool> {
         self.lock_recipients().await?;
-        self.lock_order(consumer).await?;
         // If the lease was lost, its new holder decides.
         if !self.hold(lease).await? {
             return Ok(true);
@@ -124,7 +138,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     /// Changes the recipients of the message in a locked row of `consumer`, and adds and deletes rows to match.
-    /// Returns `false`, and changes nothing, if the message would reach nobody. Requires the consumer's order lock.
+    /// Returns `false`, and changes nothing, if the message would reach nobody.
     pub(super) async fn update_recipients(
         &mut self,
         row: i64,
@@ -133,7 +147,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!(
-            "SELECT {UNIDENTIFIED}, ordering_key FROM {table} WHERE id = {row}"
+            "SELECT {UNIDENTIFIED} FROM {table} WHERE id = {row}"
         ));
         let found = select.uncached().one(self.conn).await?;
         let before = Recipients::read(&found)?;
@@ -164,9 +178,6 @@ impl<Db: Storing> StoredRows<'_, Db> {
         }
         if !after.reaches(consumer) {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {row}")).await?;
-            if let Some(key) = found.optional_text("ordering_key")? {
-                self.reorder(consumer, &[&key]).await?;
-            }
         }
         Ok(true)
     }

@@ -3,14 +3,16 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use inbox_core::__internal::StoredId;
 use inbox_core::Envelope;
 
 use super::rows::{BATCH_SIZE, StoredRows};
 use super::scan::RECEIVED;
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
 use crate::db::driver::query::{Query, Row};
-use crate::db::tables::claim::KEY_COLUMNS;
+use crate::db::tables::claim::{ClaimKey, KEY_COLUMNS};
 use crate::db::tables::filter::Filter;
+use crate::db::tables::steps::StepRows;
 use crate::db::values::content::Received;
 use crate::db::values::row_id::WaitingId;
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
@@ -118,6 +120,8 @@ pub struct StoredMessage {
     /// The message type.
     #[serde(rename = "type")]
     pub message_type: Option<String>,
+    /// The names of its [steps](crate::Steps) that have begun. Even one that has no result may have had its effect.
+    pub steps: Vec<String>,
     /// The message as it was delivered, before any transform. If its headers were corrupted, it has only the payload.
     #[serde(skip)]
     pub envelope: Envelope,
@@ -129,6 +133,8 @@ pub struct StoredMessage {
     pub(super) created_at: Option<SystemTime>,
     #[serde(skip)]
     pub(super) rerun: Option<String>,
+    #[serde(skip)]
+    pub(super) caused_by: Option<String>,
 }
 
 /// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.
@@ -203,7 +209,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
         let created_at = as_micros::<Db>("created_at");
         let columns = format!(
-            ", headers, payload, source, message_type, {UNIDENTIFIED}, {created_at}, rerun"
+            ", headers, payload, source, message_type, {UNIDENTIFIED}, {created_at}, rerun, caused_by"
         );
         let select = format!(
             "{} WHERE id = {id} AND {IS_WAITING}",
@@ -221,7 +227,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .unwrap_or_else(|_| Received::new(Envelope::new(payload)));
         let entry = entry(&row)?;
         let unidentified = entry.message_id.is_none().then(|| Unidentified::read(&row));
+        let message_id = row.optional_text("message_id")?;
         Ok(Some(StoredMessage {
+            steps: self.steps(&entry.consumer, message_id.as_deref()).await?,
             entry,
             source: row.text("source")?,
             message_type: row.optional_text("message_type")?,
@@ -230,7 +238,23 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             unidentified: unidentified.transpose()?,
             created_at: row.optional_time("created_at_micros")?,
             rerun: row.optional_text("rerun")?,
+            caused_by: row.optional_text("caused_by")?,
         }))
+    }
+
+    /// Returns the steps that the message with this stored id has begun.
+    pub(super) async fn steps(
+        &mut self,
+        consumer: &str,
+        message_id: Option<&str>,
+    ) -> sqlx::Result<Vec<String>> {
+        let Some(message_id) = message_id.map(StoredId::from_encoded) else {
+            return Ok(Vec::new());
+        };
+        let key = ClaimKey::new(consumer, message_id);
+        StepRows::<Db>::new(self.conn, self.statements, key)
+            .names()
+            .await
     }
 
     /// Returns a SELECT, without WHERE, of the columns of an entry followed by `more_columns`.

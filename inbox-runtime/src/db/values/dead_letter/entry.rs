@@ -108,6 +108,8 @@ pub struct StoredDeadLetter {
     pub payload: Bytes,
     /// The headers and properties as they are stored. Use [`envelope`](Self::envelope) to read them.
     pub document: String,
+    /// For a local message, the stored id of the message whose handler published it.
+    pub caused_by: Option<String>,
 }
 
 impl StoredDeadLetter {

@@ -78,31 +78,41 @@ impl<'a> DeadLetter<'a> {
         }
     }
 
-    /// Hashes the source, the consumer or recipients, the id and the payload, so that a second copy reopens the entry.
+    fn valid_id(&self) -> Option<StoredId<'a>> {
+        use DeadLetterReason::{InvalidId, InvalidTenant};
+        self.id
+            .filter(|_| !matches!(self.reason, InvalidId | InvalidTenant))
+    }
+
+    /// Returns the consumer and the id, if the message has both.
+    pub(in crate::db) fn key(&self) -> Option<(&'a str, StoredId<'a>)> {
+        self.consumer.zip(self.valid_id())
+    }
+
+    /// Hashes the consumer or recipients, the id and the payload, so that a second copy reopens the entry.
+    ///
+    /// The source counts only without a consumer or a valid id, because its rules may then still decide them.
     ///
     /// Without a valid id, a copy cannot be told from another message with the same content. Every call then returns a
     /// new key, because a duplicate entry is better than a lost message.
     pub(crate) fn entry_key(&self) -> Vec<u8> {
         let mut hash = Sha256::new();
 
-        let is_identified = !matches!(
-            self.reason,
-            DeadLetterReason::InvalidId | DeadLetterReason::InvalidTenant
-        );
-        let (kind, id): (&[u8], &[u8]) = match self.id.map(StoredId::encoded) {
+        let (kind, id): (&[u8], &[u8]) = match self.valid_id().map(StoredId::encoded) {
             // A copy with a corrected header must not take over this entry.
             Some(id) if self.reason == DeadLetterReason::InvalidCreatedAt => {
                 (b"untimed", id.as_bytes())
             }
-            Some(id) if is_identified => (b"id", id.as_bytes()),
+            Some(id) => (b"id", id.as_bytes()),
             // The rows of one message share an entry.
             _ if let Some(row) = self.waited_in => {
                 (row.origin.name().as_bytes(), &row.origin.id().to_be_bytes())
             }
             _ => (b"random", &fastrand::u128(..).to_be_bytes()),
         };
+        let source = self.key().map_or(self.source, |_| "");
         let parts: [&[u8]; 5] = [
-            self.source.as_bytes(),
+            source.as_bytes(),
             self.consumer
                 .or(self.recipients)
                 .unwrap_or_default()
@@ -143,6 +153,9 @@ mod tests {
             with(&|l| l.id = Some(StoredId::from_encoded("m-2")))
         );
         assert_ne!(base.entry_key(), with(&|l| l.consumer = Some("billing")));
+        let renamed = |l: &mut DeadLetter<'_>| (l.consumer, l.source) = (Some("billing"), "sales");
+        assert_eq!(with(&|l| l.consumer = Some("billing")), with(&renamed));
+        assert_ne!(base.entry_key(), with(&|l| l.source = "sales"));
         assert_ne!(
             base.entry_key(),
             DeadLetter {

@@ -27,17 +27,18 @@ use sha2::{Digest as _, Sha256};
 use self::service::{Api, Handlers, Release, messages, queue};
 
 /// Everything that the new release must do, once each. The ids and the key were computed without the library.
-const LEDGER: [&str; 20] = [
+const LEDGER: [&str; 21] = [
     "billing delayed-1",                         // parked
     "billing eu/rejected-1 of acme",             // a dead letter with a scope and a tenant
     "billing unknown-1",                         // a dead letter without a consumer
     "books blocked-1",                           // behind a dead letter
     "books booked-1",                            // a rerun
     "books delayed-2",                           // stored, and waiting for a retry
-    "books local/local-1",                       // in the outbox, for a local destination
     "books rejected-2",                          // a stored dead letter
     "customs leased-1",                          // leased, and so is its step
     "imports wrapped/wrapped:0:7",               // parked with only the id of its broker
+    "receipts delayed-4",                        // a local message that a handler published
+    "receipts local-1",                          // in the outbox, for a local destination
     "sent 571cf25a-e322-832d-93f6-19b321b2819e", // in the outbox
     "sent 64b437d8-4cc2-836b-b886-a1d739b49031", // derived from delayed-1
     "sent 228de683-6810-87a2-95ef-0eaa591593b0", // derived from eu/rejected-1
@@ -121,7 +122,7 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
     assert_eq!(status.alerts.subjects(AlertKind::Paused), ["books"]);
     assert!(!status.processes.is_empty());
     admin.history("billing", Period::Day).await.unwrap();
-    assert_eq!(admin.consumers().await.unwrap().len(), 7);
+    assert_eq!(admin.consumers().await.unwrap().len(), 8);
     assert_eq!(admin.audit_log(100).await.unwrap().len(), 6);
 
     let (all, stored) = (Filter::new(), admin.messages());

@@ -68,7 +68,7 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     for (count, rows) in [
         (5, "inbox_dead_letters"),
         (
-            4,
+            5,
             "inbox_messages WHERE status = 'pending' AND last_error IS NOT NULL",
         ),
         (3, "inbox_outbox WHERE status = 'sent'"),
@@ -95,7 +95,10 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
 
     let mut tx = sandbox.pool.begin().await.unwrap();
     let payload = order("").payload;
-    let local = tx.publish_bytes("local", payload.clone()).id("local-1");
+    let local = tx
+        .publish_bytes("local", payload.clone())
+        .local()
+        .id("local-1");
     local.message_type("Booked").key("e").await.unwrap();
     let scheduled = tx.publish_bytes("charges", payload).id("published-1");
     scheduled.delay(Duration::from_secs(1)).await.unwrap();

@@ -158,7 +158,7 @@ pub(super) fn builder<Db: TestDatabase>(
             open("eu").id_scope("eu").tenant(Place::header("tenant")),
         )
         .source("wrapped", wrapped.id_scope("wrapped"))
-        .source("local", SourceConfig::local().id_scope("local"))
+        .source("local", SourceConfig::local())
         .source("api", api.endpoint.clone())
         .relay(Rejecting(sandbox.broker.clone(), release))
         .broker_name("main")
@@ -210,7 +210,7 @@ on_each_database!(
     #[inbox_handler(
         consumer = "books",
         on = "Booked",
-        from = ["orders", "local"],
+        from = "orders",
         mode = "stored",
         order_by = "key",
         not_before = "header:due"
@@ -224,8 +224,19 @@ on_each_database!(
         book("books", &order, tx, &id, release).await?;
         if id.as_str() == "booked-1" {
             tx.publish("charges", &order).message_type("Charged").await?;
+            tx.publish("local", &order).local().id("delayed-4").message_type("Booked").await?;
         }
         Ok(())
+    }
+
+    #[inbox_handler(consumer = "receipts", on = "Booked", from = "local", order_by = "key")]
+    async fn mail(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(release): State<Release>,
+    ) -> Result<(), HandlerError> {
+        book("receipts", &order, tx, &id, release).await
     }
 
     #[inbox_handler(consumer = "shipping", on = "Shipped", from = "orders")]
@@ -300,6 +311,7 @@ on_each_database!(
                 .register(charge::handler())
                 .register(import::handler())
                 .register(post::handler())
+                .register(mail::handler())
                 .register(ship::handler())
                 .register(archive::handler())
                 .register(pay::handler());

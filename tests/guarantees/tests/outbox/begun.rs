@@ -1,0 +1,105 @@
+//! A message that has begun a step stays with its consumer, whose name is part of the step's idempotency key.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, bill, on_each_database, order};
+use inbox_runtime::admin::{Filter, Reassignment};
+use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::{HandlerError, MessageId, State, Steps, inbox_handler};
+
+/// The message of each call to the payment provider.
+type Charges = Arc<Mutex<Vec<String>>>;
+
+fn not_yet() -> HandlerError {
+    HandlerError::retry_after(Duration::from_hours(1), "not yet")
+}
+
+on_each_database!(
+    /// Fails before, in or after its step, as the message's id says.
+    #[inbox_handler(consumer = "billing", from = "orders", mode = "stored")]
+    async fn old(
+        _order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        State(charges): State<Charges>,
+    ) -> Result<(), HandlerError> {
+        if id.as_str() != "before" {
+            let charge = |_| async move {
+                charges.lock().unwrap().push(id.as_str().to_owned());
+                (id.as_str() == "after").then_some(()).ok_or_else(not_yet)
+            };
+            steps.run("charge", charge).await?;
+        }
+        Err(not_yet())
+    }
+
+    #[inbox_handler(consumer = "payments", from = "orders", mode = "stored")]
+    async fn renamed(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        State(charges): State<Charges>,
+    ) -> Result<(), HandlerError> {
+        let name = id.as_str().to_owned();
+        let charge = |_| async move {
+            charges.lock().unwrap().push(name);
+            Ok::<_, HandlerError>(())
+        };
+        steps.run("charge", charge).await?;
+        bill!(Db, order, id, steps.begin().await);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_a_message_without_a_step_moves_to_a_renamed_consumer() {
+        let (sandbox, charges) = (&Db::fresh(10).await, Charges::default());
+        let inbox = || sandbox.inbox().state(Arc::clone(&charges)).fast_polls();
+        let running = inbox().register(old::handler()).start().await;
+        for id in ["after", "in", "before"] {
+            sandbox.deliver(order(id)).await;
+        }
+        sandbox
+            .until_count(3, "inbox_attempts WHERE attempts = 1")
+            .await;
+        running.stop().await;
+
+        let running = inbox().register(renamed::handler()).start().await;
+        let due = |id| {
+            format!(
+                "UPDATE inbox_messages SET next_attempt_at = {} WHERE message_id = '{id}'",
+                Db::in_seconds(-3600)
+            )
+        };
+        sandbox.run(&due("after")).await;
+        let alert = until_listed(sandbox, 1, AlertKind::MessageUnmatched)
+            .await
+            .text();
+        assert!(
+            alert.contains("begun a step") && !alert.contains("reassign"),
+            "{alert}"
+        );
+
+        let messages = sandbox.admin().await.messages();
+        let change = Reassignment::new("billing", "orders").to_consumer("payments");
+        let report = messages.reassign(&change, "ada").await.unwrap().to_string();
+        let moved = Filter::new().consumer("payments");
+        messages.retry_now(&moved, "ada", drop).await.unwrap();
+        sandbox
+            .until_count(
+                0,
+                "inbox_messages WHERE consumer_name = 'payments' AND status <> 'done'",
+            )
+            .await;
+        running.stop().await;
+        let mut charges = charges.lock().unwrap().clone();
+        charges.sort();
+        assert_eq!(charges, ["after", "before", "in"]);
+        assert!(
+            report.contains("2 left") && report.contains("waiting dead-letter"),
+            "{report}"
+        );
+        assert_eq!(sandbox.ledger().await, ["before"]);
+    }
+);
