@@ -28,5 +28,5 @@ pub use crate::tx::WorkerTx;
 
 /// Changes the driver's transaction depth.
 pub mod driver {
-    pub use crate::driver::{begin, commit, depth, rollback, start_rollback};
+    pub use crate::driver::{begin, begin_statement, commit, depth, rollback, start_rollback};
 }

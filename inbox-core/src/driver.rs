@@ -6,7 +6,7 @@
 use std::future::Future;
 
 use sqlx::{Database, SqlStr};
-use sqlx_core::transaction::TransactionManager;
+use sqlx_core::transaction::{TransactionManager, begin_ansi_transaction_sql};
 
 /// Begins a transaction with `statement`, or with the driver's BEGIN. Inside a transaction, creates a savepoint.
 pub fn begin<Db: Database>(
@@ -14,6 +14,12 @@ pub fn begin<Db: Database>(
     statement: Option<SqlStr>,
 ) -> impl Future<Output = sqlx::Result<()>> + Send {
     Db::TransactionManager::begin(conn, statement)
+}
+
+/// Returns the statement that [`begin`] sends at this depth.
+#[must_use]
+pub fn begin_statement(depth: usize) -> SqlStr {
+    begin_ansi_transaction_sql(depth)
 }
 
 /// Releases the innermost savepoint, or commits if there is none.

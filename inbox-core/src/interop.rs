@@ -49,9 +49,10 @@ impl<Db: Database> Tx<Db> {
     pub fn as_sqlx(&mut self) -> impl Future<Output = Result<SqlxTx<'_, Db>, sqlx::Error>> {
         let beginning = Acquire::begin(self);
         async {
-            let mut transaction = beginning.await?;
+            // Not dropped even if this future is, for the reason that `Savepoint::release` gives.
+            let mut transaction = ManuallyDrop::new(beginning.await?);
             driver::commit::<Db>(&mut transaction).await?;
-            Ok(SqlxTx(ManuallyDrop::new(transaction)))
+            Ok(SqlxTx(transaction))
         }
     }
 

@@ -41,6 +41,8 @@ use crate::tables::Tables;
 /// ```
 pub struct Tx<Db: Database> {
     pub(crate) conn: PoolConnection<Db>,
+    /// The driver's transaction depth outside any savepoint.
+    base_depth: usize,
     last_error: LastError,
     on_drop: OnDrop,
     pub(crate) outbox: Arc<HandlerOutbox>,
@@ -99,8 +101,8 @@ impl<Db: Database> Tx<Db> {
     ///
     /// # Cancel safety
     ///
-    /// This method is not cancel safe. If the future is dropped, the state of the transaction is unknown, and the
-    /// handler should return an error.
+    /// This method is not cancel safe. If the future is dropped, the inbox may have to roll the whole transaction back,
+    /// which counts as a failed attempt.
     ///
     /// # Examples
     ///
@@ -145,6 +147,7 @@ impl<Db: Database> Tx<Db> {
     fn new(conn: PoolConnection<Db>, on_drop: OnDrop, target: Arc<Target>) -> Self {
         Self {
             conn,
+            base_depth: 1,
             last_error: LastError::default(),
             on_drop,
             outbox: HandlerOutbox::new(target),
@@ -155,7 +158,7 @@ impl<Db: Database> Tx<Db> {
     /// Returns the fault if a test wants the next statement to fail.
     pub(crate) fn due_fault(&self) -> Option<Arc<StatementFault>> {
         let fault = self.fault.as_ref()?;
-        let is_in_savepoint = driver::depth::<Db>(&self.conn) > 1;
+        let is_in_savepoint = driver::depth::<Db>(&self.conn) > self.base_depth;
         fault.is_due(is_in_savepoint).then(|| Arc::clone(fault))
     }
 
@@ -255,6 +258,29 @@ impl<Db: Database> WorkerTx<Db> {
         &mut self.0.conn
     }
 
+    /// Makes the driver count one more level than later transactions have. A transaction must be open.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the `SAVEPOINT` statement fails.
+    pub async fn add_spare_level(&mut self) -> sqlx::Result<()> {
+        driver::begin::<Db>(&mut self.0.conn, None).await?;
+        self.0.base_depth += 1;
+        Ok(())
+    }
+
+    /// Returns the driver's transaction depth outside any savepoint.
+    #[must_use]
+    pub const fn base_depth(&self) -> usize {
+        self.0.base_depth
+    }
+
+    /// Returns the driver's current transaction depth.
+    #[must_use]
+    pub fn depth(&self) -> usize {
+        driver::depth::<Db>(&self.0.conn)
+    }
+
     /// Returns the class and text of the error of the handler's last statement, if it failed.
     #[must_use]
     pub const fn last_error(&self) -> Option<&(ErrorClass, String)> {
@@ -277,7 +303,7 @@ impl<Db: Database> WorkerTx<Db> {
         self.0.outbox.causes().reset(consumer, is_batch, causes);
     }
 
-    /// Returns `true` if the open transaction may have written to the outbox.
+    /// Returns what the open transaction may have written to the outbox.
     #[must_use]
     pub fn published(&self) -> Published {
         self.0.outbox.published()
@@ -346,9 +372,12 @@ impl<Db: Database> Savepoint<'_, Db> {
     ///
     /// This method is not cancel safe. See [`Tx::savepoint`].
     pub async fn release(mut self) -> Result<(), sqlx::Error> {
-        driver::commit::<Db>(&mut self.tx.conn).await?;
+        // If this future is dropped, the savepoint may be gone already. A rollback could then reach an older one with
+        // the same name, and silently undo the changes in between. Without a rollback, the fence refuses the commit.
         self.open = false;
-        Ok(())
+        let released = driver::commit::<Db>(&mut self.tx.conn).await;
+        self.open = released.is_err();
+        released
     }
 
     /// Rolls back all changes made since the savepoint.

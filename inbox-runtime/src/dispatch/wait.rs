@@ -126,7 +126,8 @@ fn prefers_database(cause: Cause, delay: Duration, peer: Peer, max_in_memory: Du
             !chose_delay && delay > MAX_DELAY_AT_SOURCE.max(max_in_memory)
         }
         // A broker may count a delayed message against its limit of unacknowledged ones.
-        Cause::Postponed(Fault::Connection | Fault::NotReady) | Cause::ProbeFailed => true,
+        Cause::Postponed(Fault::Connection | Fault::Schema | Fault::NotReady)
+        | Cause::ProbeFailed => true,
         // The message has already failed, so an operator must be able to find it and dead-letter it without the hook.
         Cause::Postponed(Fault::Hook) => true,
         _ => false,

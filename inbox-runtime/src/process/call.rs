@@ -70,6 +70,13 @@ pub(super) fn interpret<Db: InboxDatabase>(
         })
     };
     Err(match ended {
+        Ok(_) | Err(Interrupted::Panicked(_))
+            if cx.settings.behind_pooler && session.was_ended_by_driver() =>
+        {
+            Unhandled::Failed(Failure::escaped(
+                "return the first error of a nested `begin`, because sqlx sends ROLLBACK after several",
+            ))
+        }
         Ok(Ok(returned)) => return Ok(returned),
         Ok(Err(error)) => catch_unwind(AssertUnwindSafe(move || {
             interpret_error(cx, &error, session, messages)

@@ -10,6 +10,7 @@ use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 
+use super::failure::{Failure, FailureKind};
 use super::outcome::Retry;
 use super::report::{commit_failed, infrastructure, statement};
 use crate::backoff;
@@ -234,7 +235,10 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
                 self.roll_back(session).await;
                 Retry::INFRASTRUCTURE
             }
-            _ => {
+            class => {
+                if class == ErrorClass::Schema {
+                    self.roll_back_after_schema_error(session).await;
+                }
                 let what = "the claim failed because of the schema, the privileges or the session's settings";
                 alerts.report_fault(AlertKind::ClaimFailed, what, text.as_str());
                 Retry::INFRASTRUCTURE.after(backoff::misconfigured(1))
@@ -248,6 +252,34 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             .await
             .is_ok()
         {
+            self.keep(session);
+        }
+    }
+
+    /// Rolls back after a failure, and keeps the session only if the failure leaves no doubt about it. A session that
+    /// is closed is rolled back first, so that its locks are released before the retry.
+    pub(super) async fn roll_back_after(
+        &mut self,
+        mut session: Session<Db>,
+        failure: &mut Failure,
+    ) {
+        match (failure.kind, failure.cause) {
+            // A panic can interrupt anything. After an outage, the connection may lead to a server that was replaced.
+            (FailureKind::Bug | FailureKind::Escaped, _)
+            | (_, Some(ErrorClass::Outage | ErrorClass::Connection)) => {
+                let _ = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
+            }
+            (_, Some(ErrorClass::Schema)) => {
+                failure.is_lasting = session.has_met_schema_error();
+                self.roll_back_after_schema_error(session).await;
+            }
+            _ => self.roll_back(session).await,
+        }
+    }
+
+    async fn roll_back_after_schema_error(&mut self, mut session: Session<Db>) {
+        let recovering = session.recover_from_schema_error();
+        if let Ok(true) = with_timeout(STATEMENT_LIMIT, "ROLLBACK", recovering).await {
             self.keep(session);
         }
     }

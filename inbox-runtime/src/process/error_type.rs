@@ -14,7 +14,7 @@ pub(super) const fn of_failure(failure: &Failure) -> Option<&'static str> {
         (FailureKind::Undecodable, _) => "undecodable",
         (FailureKind::Configuration, _) => "configuration",
         (FailureKind::Infrastructure, _) | (_, Some(_)) => "database",
-        (FailureKind::Handler(_) | FailureKind::Bug, None) => "handler",
+        (FailureKind::Handler(_) | FailureKind::Bug | FailureKind::Escaped, None) => "handler",
     })
 }
 

@@ -62,6 +62,8 @@ pub(super) struct Failure {
     pub(super) text: FailureText,
     /// The class of the database error behind it.
     pub(super) cause: Option<ErrorClass>,
+    /// Whether it is a schema error that the connection's cached statements do not explain.
+    pub(super) is_lasting: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,6 +74,9 @@ pub(super) enum FailureKind {
     Bug,
     /// The handler says that the message can never succeed.
     Rejected,
+    /// The transaction ended while the handler ran, and its later writes may have been committed. Each retry could
+    /// repeat them.
+    Escaped,
     /// The handler wants to wait without spending an attempt.
     Postponed(Duration),
     /// The payload cannot be decoded.
@@ -106,7 +111,7 @@ pub(super) fn classify(kind: FailureKind, cause: Option<ErrorClass>) -> Class {
         (Some(ErrorClass::Schema), _) => Class::Infrastructure(Fault::Schema),
         (_, FailureKind::Infrastructure) => Class::Infrastructure(Fault::OwnStatement),
         (_, FailureKind::Configuration) => Class::Infrastructure(Fault::Configuration),
-        (_, FailureKind::Rejected) => Class::Rejected,
+        (_, FailureKind::Rejected | FailureKind::Escaped) => Class::Rejected,
         (_, FailureKind::Undecodable) => Class::Undecodable,
         (_, FailureKind::Postponed(delay)) => Class::Postponed(delay.min(HandlerError::MAX_DELAY)),
         (_, FailureKind::Handler(Some(delay))) => {
@@ -123,6 +128,7 @@ impl Failure {
             kind,
             text: FailureText::of_error(error),
             cause: None,
+            is_lasting: false,
         }
     }
 
@@ -133,6 +139,17 @@ impl Failure {
         }
     }
 
+    /// Describes a transaction that has ended on a session that is not read-only between transactions.
+    pub(super) fn escaped(remedy: &str) -> Self {
+        Self {
+            kind: FailureKind::Escaped,
+            ..Self::of_handler(format_args!(
+                "the handler ended the inbox transaction itself; review any writes that followed, because behind a \
+                 transaction pooler they were committed, and {remedy}"
+            ))
+        }
+    }
+
     pub(super) fn too_slow(spec: &HandlerSpec) -> Self {
         Self::of_handler(format!(
             "the handler did not finish within {:?}",
@@ -140,17 +157,12 @@ impl Failure {
         ))
     }
 
-    /// Returns `true` if the session must be closed. A panic may come from the driver's stale view of a table's
-    /// columns.
-    pub(super) fn must_close(&self) -> bool {
-        matches!(self.kind, FailureKind::Bug) || self.cause.is_some_and(ErrorClass::must_close)
-    }
-
     pub(super) fn of_handler(text: impl fmt::Display) -> Self {
         Self {
             kind: FailureKind::Handler(None),
             text: FailureText::new(text),
             cause: None,
+            is_lasting: false,
         }
     }
 }
@@ -175,6 +187,7 @@ mod tests {
             (Kind::Handler(Some(Duration::MAX)), None,            Retryable(Some(max))),
             (Kind::Bug,                          None,            Permanent),
             (Kind::Rejected,                     Some(Statement), Rejected),
+            (Kind::Escaped,                      None,            Rejected),
             (Kind::Undecodable,                  None,            Undecodable),
             (Kind::Postponed(Duration::MAX),     Some(Statement), Postponed(max)),
             (Kind::Configuration,                None,            Infrastructure(Fault::Configuration)),

@@ -36,15 +36,6 @@ pub enum ErrorClass {
     Other,
 }
 
-impl ErrorClass {
-    /// Returns `true` if the connection must be closed, because it may have cached an old schema or lead to a server
-    /// that was replaced.
-    #[must_use]
-    pub const fn must_close(self) -> bool {
-        matches!(self, Self::Outage | Self::Connection | Self::Schema)
-    }
-}
-
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 struct InboxTableError {

@@ -6,8 +6,9 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _};
-use inbox_core::__internal::driver;
+use inbox_core::__internal::{WorkerTx, driver};
 use smallvec::SmallVec;
+use sqlx::database::HasStatementCache;
 use sqlx::{Column as _, Database, Either};
 use tokio::task::futures::TaskLocalFuture;
 
@@ -36,7 +37,7 @@ pub(crate) fn without_statement_cache<'a, T>(
 }
 
 /// Operations that sqlx offers for a generic database only with a long list of bounds.
-pub(crate) trait Driver: Database {
+pub(crate) trait Driver: Database + HasStatementCache {
     /// Sends one or more statements as plain text.
     fn send_text(conn: &mut Self::Connection, text: String) -> Replies<'_, Self>;
 
@@ -449,7 +450,7 @@ pub(in crate::db) async fn begin_counted<Db: Database>(
     driver::begin::<Db>(conn, Some(text)).await
 }
 
-/// Rolls back to the driver's transaction depth `depth`. A depth of 1 keeps the outer transaction open.
+/// Rolls back to the driver's transaction depth `depth`. A depth of 0 ends the transaction.
 pub(in crate::db) async fn unwind_to<Db: Database>(
     conn: &mut Db::Connection,
     depth: usize,
@@ -460,20 +461,17 @@ pub(in crate::db) async fn unwind_to<Db: Database>(
     Ok(())
 }
 
-/// Returns the driver's depth unless it is 1. A savepoint that was left open raises it, and a failed one lowers it.
-pub(in crate::db) fn unbalanced_depth<Db: Database>(conn: &Db::Connection) -> Option<usize> {
-    let depth = driver::depth::<Db>(conn);
-    (depth != 1).then_some(depth)
-}
-
-/// Fails unless the depth is 1, because the driver would confuse savepoints and transactions.
-pub(crate) fn check_depth<Db: Database>(conn: &Db::Connection) -> sqlx::Result<()> {
-    match unbalanced_depth::<Db>(conn) {
-        None => Ok(()),
-        Some(depth) => Err(sqlx::Error::Protocol(format!(
-            "the driver is at transaction depth {depth} instead of 1"
-        ))),
+/// Fails unless the driver is at its base depth, because it would confuse savepoints and transactions.
+pub(in crate::db) fn check_depth<Db: inbox_core::handler::Database>(
+    tx: &WorkerTx<Db>,
+) -> sqlx::Result<()> {
+    let (depth, base) = (tx.depth(), tx.base_depth());
+    if depth == base {
+        return Ok(());
     }
+    Err(sqlx::Error::Protocol(format!(
+        "the driver is at transaction depth {depth} instead of {base}"
+    )))
 }
 
 /// Returns the error for a driver that is out of sync with the server. The session must be closed.

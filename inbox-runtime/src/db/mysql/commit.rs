@@ -5,7 +5,6 @@ use sqlx::{Connection as _, MySql};
 use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
 use crate::db::database::{Backend, Committing};
-use crate::db::driver::query::unbalanced_depth;
 use crate::db::tables::claim::{Claims, NextClaimed};
 use crate::db::worker::bookkeeping;
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};
@@ -49,10 +48,8 @@ async fn open_transaction(backend: &mut Backend<MySql>) -> Result<Xid, CommitOut
     let conn = backend.tx.conn();
     // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
     conn.flush().await.map_err(fence_failed)?;
-    match unbalanced_depth::<MySql>(conn) {
-        Some(depth) => Err(CommitOutcome::UnbalancedSavepoints(depth)),
-        None => backend.state.transaction.ok_or(CommitOutcome::Gone),
-    }
+    CommitOutcome::check_savepoints(&backend.tx)?;
+    backend.state.transaction.ok_or(CommitOutcome::Gone)
 }
 
 /// Classifies the failure of a statement between the handler and the fence.

@@ -36,7 +36,7 @@ impl Backend<MySql> {
         before: Option<&str>,
         xid: Xid,
     ) -> sqlx::Result<String> {
-        check_depth::<MySql>(self.tx.conn())?;
+        check_depth(&self.tx)?;
         self.state.transaction = Some(xid);
         let mut text = String::with_capacity(1024);
         // Writing to a string cannot fail.
@@ -152,7 +152,7 @@ impl Sessions for MySql {
 
     async fn roll_back(backend: &mut Backend<Self>) -> sqlx::Result<()> {
         unwind_to::<Self>(backend.tx.conn(), 1).await?;
-        check_depth::<Self>(backend.tx.conn())?;
+        check_depth(&backend.tx)?;
         let Some(xid) = backend.state.transaction else {
             return Ok(());
         };

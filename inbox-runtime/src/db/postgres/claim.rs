@@ -83,7 +83,7 @@ impl Claiming for Postgres {
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
     ) -> sqlx::Result<(Vec<ExistingClaim>, NextClaimed)> {
-        check_depth::<Self>(backend.tx.conn())?;
+        check_depth(&backend.tx)?;
         backend.state.set_interruptible(None);
         let mut pipeline = Pipeline::new(backend);
         let existing = push_existing(&mut pipeline, keys);

@@ -14,7 +14,6 @@ use super::pipeline::{Pipeline, State, transaction_of};
 use super::prepared::Prepared;
 use crate::db::database::{Backend, Committing};
 use crate::db::driver::dialect::{Hex, time_literal};
-use crate::db::driver::query::unbalanced_depth;
 use crate::db::tables::claim::{Claims, NextClaimed};
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};
 use crate::db::worker::response::encode;
@@ -26,8 +25,8 @@ impl Committing for Postgres {
         next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         backend.state.sent_commit = false;
-        if let Some(depth) = unbalanced_depth::<Self>(backend.tx.conn()) {
-            return (CommitOutcome::UnbalancedSavepoints(depth), None);
+        if let Err(outcome) = CommitOutcome::check_savepoints(&backend.tx) {
+            return (outcome, None);
         }
         // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
         if let Err(error) = backend.tx.conn().flush().await {

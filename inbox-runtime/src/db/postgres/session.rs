@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__internal::{Isolation, WorkerTx};
-use sqlx::{PgPool, Postgres};
+use inbox_core::__internal::{Isolation, WorkerTx, driver};
+use sqlx::{Connection as _, PgPool, Postgres};
 
 use super::dialect::{Statements, timeouts};
 use super::durability::commit;
@@ -27,6 +27,16 @@ pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// Divides by zero if an administrator has made the database read-only, which the inbox's BEGIN READ WRITE would
 /// override. RAISE would be clearer, but loading PL/pgSQL costs a new session as much as several messages.
 const UNLESS_FROZEN: &str = "SELECT 1 / (current_setting('transaction_read_only') = 'off')::int";
+
+/// Returns how many more levels of transactions the driver counts than the server has.
+///
+/// If a nested `begin` fails or is dropped, sqlx rolls back one level too many. Without a spare level, it would send a
+/// bare ROLLBACK, or later a bare COMMIT. With one, it names a savepoint that does not exist, which aborts the
+/// transaction. Each further `begin` then fails and uses up a level. Once they are gone, only `guard` keeps writes from
+/// committing, and a pooler's sessions have none. A level costs one round trip for each checkout.
+const fn spare_levels(statements: &Statements) -> usize {
+    if statements.behind_pooler { 8 } else { 1 }
+}
 
 impl Sessions for Postgres {
     type State = State;
@@ -59,6 +69,9 @@ impl Sessions for Postgres {
             Some(DIVISION_BY_ZERO) => io::Error::other("the database is read-only").into(),
             _ => error,
         })?;
+        for _ in 0..spare_levels(&backend.statements) {
+            backend.tx.add_spare_level().await?;
+        }
         if backend.statements.waits_for_standbys.load(Relaxed) {
             backend.state.server = Some(Self::read_server(backend.tx.conn()).await?);
         }
@@ -67,6 +80,7 @@ impl Sessions for Postgres {
 
     async fn reset(backend: &mut Backend<Self>) -> sqlx::Result<()> {
         backend.state.set_interruptible(None);
+        let depth = backend.tx.base_depth();
         let mut pipeline = between_transactions(backend)?;
         pipeline.push("BEGIN");
         pipeline.extend(&pipeline.statements.set_for_pool);
@@ -74,10 +88,15 @@ impl Sessions for Postgres {
             let name = pipeline.state.name_of(statement);
             pipeline.push(format_args!("DEALLOCATE {name}"));
         }
-        // The driver stops counting only by ending a transaction, so it gets an empty one.
-        pipeline.extend(["COMMIT", "BEGIN"]);
+        pipeline.push("COMMIT");
+        // The driver stops counting a level only by ending it, so it gets empty ones.
+        for level in 0..depth {
+            pipeline.push(driver::begin_statement(level).as_str());
+        }
         pipeline.run().await?;
-        unwind_to::<Self>(backend.tx.conn(), 0).await
+        let conn = backend.tx.conn();
+        (0..depth).for_each(|_| driver::start_rollback::<Self>(conn));
+        conn.flush().await
     }
 
     async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
@@ -108,9 +127,10 @@ impl Sessions for Postgres {
     }
 
     async fn roll_back(backend: &mut Backend<Self>) -> sqlx::Result<()> {
-        unwind_to::<Self>(backend.tx.conn(), 1).await?;
+        let depth = backend.tx.base_depth();
+        unwind_to::<Self>(backend.tx.conn(), depth).await?;
         if !backend.state.is_open {
-            return check_depth::<Self>(backend.tx.conn());
+            return check_depth(&backend.tx);
         }
         let mut pipeline = between_transactions(backend)?;
         // The handler may have ended the transaction itself, so that ROLLBACK does not undo its settings.
@@ -147,7 +167,7 @@ impl Sessions for Postgres {
 
 /// Starts a pipeline that runs outside any transaction. It first rolls back an open one.
 pub(super) fn between_transactions(backend: &mut Backend<Postgres>) -> sqlx::Result<Pipeline<'_>> {
-    check_depth::<Postgres>(backend.tx.conn())?;
+    check_depth(&backend.tx)?;
     let mut pipeline = Pipeline::new(backend);
     if pipeline.state.is_open {
         pipeline.push("ROLLBACK");

@@ -7,7 +7,6 @@ use sqlx::{Connection as _, Sqlite};
 use super::errors::{ERROR, READONLY, is_known_rollback, result_code};
 use super::session::State;
 use crate::db::database::{Backend, Committing, Replicating, Sessions as _};
-use crate::db::driver::query::unbalanced_depth;
 use crate::db::tables::claim::{Claims, NextClaimed};
 use crate::db::worker::bookkeeping;
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};
@@ -53,17 +52,15 @@ impl Committing for Sqlite {
 }
 
 async fn fence(backend: &mut Backend<Sqlite>) -> Result<(), CommitOutcome> {
-    let conn = backend.tx.conn();
     // The rollback of a dropped savepoint may still be in flight.
-    if unbalanced_depth::<Sqlite>(conn).is_some() {
+    if CommitOutcome::check_savepoints(&backend.tx).is_err() {
+        let conn = backend.tx.conn();
         conn.ping().await.map_err(CommitOutcome::FenceFailed)?;
     }
     if backend.state.is_rolled_back() {
         return Err(CommitOutcome::Gone);
     }
-    unbalanced_depth::<Sqlite>(conn).map_or(Ok(()), |depth| {
-        Err(CommitOutcome::UnbalancedSavepoints(depth))
-    })
+    CommitOutcome::check_savepoints(&backend.tx)
 }
 
 /// Classifies the failure of a statement between the fence and COMMIT.

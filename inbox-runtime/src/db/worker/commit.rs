@@ -1,6 +1,9 @@
 //! The end of a handler's transaction: the fence proves that it is the one that made the claims, then it commits.
 
-use inbox_core::__internal::Isolation;
+use std::cmp::Ordering;
+
+use inbox_core::__internal::{Isolation, WorkerTx};
+use inbox_core::handler::Database;
 use inbox_core::handler::Response;
 
 use crate::db::tables::claim::ClaimKey;
@@ -38,9 +41,10 @@ pub enum CommitOutcome {
     Aborted,
     /// The handler ended the transaction that made the claim.
     Gone,
-    /// The driver reports this transaction depth instead of 1. The handler left a savepoint open, so its later changes
-    /// would be lost.
-    UnbalancedSavepoints(usize),
+    /// The handler left a savepoint open, so its later changes would be lost.
+    OpenSavepoint,
+    /// The driver has rolled back more savepoints than the handler created.
+    SurplusRollback,
     /// The response belonged to a query that the handler left unread. Only the claim can show whether it committed.
     OutOfSync,
     /// The lease of a stored message was lost. Nothing was committed.
@@ -53,4 +57,15 @@ pub enum CommitOutcome {
     Refused(sqlx::Error),
     /// The commit is in doubt, because the connection was lost while COMMIT may have been in flight.
     Unknown(sqlx::Error),
+}
+
+impl CommitOutcome {
+    /// Fails unless the driver has ended each savepoint exactly once.
+    pub(in crate::db) fn check_savepoints<Db: Database>(tx: &WorkerTx<Db>) -> Result<(), Self> {
+        match tx.depth().cmp(&tx.base_depth()) {
+            Ordering::Greater => Err(Self::OpenSavepoint),
+            Ordering::Less => Err(Self::SurplusRollback),
+            Ordering::Equal => Ok(()),
+        }
+    }
 }

@@ -1,8 +1,8 @@
 //! The runtime's side of a worker's connection.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -14,7 +14,7 @@ use inbox_core::__internal::{
 use inbox_core::adapter::Publisher;
 use inbox_core::handler::Response;
 use inbox_core::{HandlerError, Tx};
-use sqlx::Pool;
+use sqlx::{Connection as _, Pool};
 
 use super::commit::{CommitOutcome, CommitRequest};
 use super::durability::Server;
@@ -40,6 +40,9 @@ use crate::db::values::failure_text::FailureText;
 /// A commit that loses its connection after this long was probably stalled, and may still be.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
+/// How often a schema error closes its connection. A new one also has the role's latest settings and privileges.
+const REPLACE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The statements of one inbox, resolved at startup, and the knowledge about the server that its sessions share.
 pub struct SessionConfig<Db: InboxDatabase> {
     statements: Arc<Db::Statements>,
@@ -48,6 +51,8 @@ pub struct SessionConfig<Db: InboxDatabase> {
     /// The server to which the pool's address no longer leads.
     former_primary: AtomicI64,
     has_stalled_commit: AtomicBool,
+    /// When a schema error last closed a connection.
+    replaced_at: Mutex<Option<Instant>>,
 }
 
 impl<Db: InboxDatabase> SessionConfig<Db> {
@@ -60,6 +65,7 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
             fault: None,
             former_primary: AtomicI64::new(Server::NONE.0),
             has_stalled_commit: AtomicBool::new(false),
+            replaced_at: Mutex::default(),
         }
     }
 
@@ -119,6 +125,19 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
             .compare_exchange(server.0, Server::NONE.0, Relaxed, Relaxed);
     }
 
+    /// Returns `true` at most once in each [`REPLACE_INTERVAL`].
+    fn take_turn_to_replace(&self) -> bool {
+        let mut last = self
+            .replaced_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let is_due = last.is_none_or(|at| at.elapsed() >= REPLACE_INTERVAL);
+        if is_due {
+            *last = Some(Instant::now());
+        }
+        is_due
+    }
+
     /// Returns `true` if an abandoned commit may still hold a session on the server.
     pub(crate) fn has_stalled_commit(&self) -> bool {
         self.has_stalled_commit.load(Relaxed)
@@ -154,6 +173,7 @@ pub struct Session<Db: InboxDatabase> {
     /// Whether a handler may have used the open transaction.
     was_lent: bool,
     is_interrupted: bool,
+    has_met_schema_error: bool,
     /// When a commit began that may still be running on the server.
     commit_began: Option<Instant>,
 }
@@ -172,6 +192,7 @@ impl<Db: InboxDatabase> Session<Db> {
             holds_committed_claim: false,
             was_lent: false,
             is_interrupted: false,
+            has_met_schema_error: false,
             commit_began: None,
         })
     }
@@ -332,6 +353,7 @@ impl<Db: InboxDatabase> Session<Db> {
             .await;
         // The handler's transaction may still need its rollback.
         self.was_lent = !is_committed;
+        self.has_met_schema_error &= !is_committed;
         (outcome, claimed)
     }
 
@@ -380,6 +402,28 @@ impl<Db: InboxDatabase> Session<Db> {
         (*class != ErrorClass::Statement || is_quoted()).then_some(*class)
     }
 
+    /// Returns `true` if a schema error has cleared the driver's cached statements, and no handler has committed since.
+    pub(crate) const fn has_met_schema_error(&self) -> bool {
+        self.has_met_schema_error
+    }
+
+    /// Rolls back, and clears the driver's cached statements, which a migration may have made stale. Returns `false`
+    /// if the connection is due to be closed instead.
+    pub(crate) async fn recover_from_schema_error(&mut self) -> sqlx::Result<bool> {
+        self.roll_back().await?;
+        if self.config.take_turn_to_replace() {
+            return Ok(false);
+        }
+        self.has_met_schema_error = true;
+        let conn = self.backend.tx.conn();
+        conn.clear_cached_statements().await.and(Ok(true))
+    }
+
+    /// Returns `true` if the driver has sent a COMMIT or ROLLBACK for the handler's transaction.
+    pub(crate) fn was_ended_by_driver(&self) -> bool {
+        self.backend.tx.depth() == 0
+    }
+
     /// Returns `true` if a statement through [`Tx`] met a conflict in the open transaction.
     pub(crate) const fn met_conflict(&self) -> bool {
         self.backend.tx.met_conflict()
@@ -420,7 +464,7 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Like [`commit`](Self::commit). With `has_found`, the rows that the transaction found become durable too, which
     /// is otherwise only the case if it wrote something.
     pub(crate) async fn commit_with(&mut self, has_found: bool) -> sqlx::Result<()> {
-        check_depth::<Db>(self.backend.tx.conn())?;
+        check_depth(&self.backend.tx)?;
         self.commit_began = Some(Instant::now());
         let committed = if has_found {
             Db::commit_found(&mut self.backend).await

@@ -7,14 +7,15 @@ use inbox_core::__internal::ErrorClass;
 use super::policy::{Action, Facts, decide};
 use super::{Recovery, attempt, dead_letter, in_doubt};
 use crate::backoff;
-use crate::db::{FailureText, FoundClaim, InboxDatabase};
+use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase};
+use crate::log_limit::log_limited;
 use crate::observe::AlertKind;
 use crate::process::connection::Connection;
-use crate::process::failure::Failure;
+use crate::process::failure::{Failure, FailureKind};
 use crate::process::group::Group;
 use crate::process::handler::Registered;
 use crate::process::message::Message;
-use crate::process::outcome::{Cause, Fault, Outcome, Retry};
+use crate::process::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::wording::place;
 
 /// The delay when an argument of the handler cannot be provided.
@@ -35,6 +36,9 @@ pub(super) async fn failed<Db: InboxDatabase>(
     };
     match in_doubt::resolve(conn, group, session).await? {
         FoundClaim::Ours => Ok(in_doubt::report_committed(conn, group, &failure.text).await),
+        _ if !group.is_single() && failure.kind == FailureKind::Escaped => {
+            Ok(reject_all(conn, group, &failure.text).await)
+        }
         _ if !group.is_single() => Err(split(group, failure)),
         // A copy was processed meanwhile, so the next claim finds a duplicate. A rerun sees the earlier run's claim.
         FoundClaim::Foreign if group.members[0].message.rerun.is_none() => Err(Retry::ALONE),
@@ -43,6 +47,25 @@ pub(super) async fn failed<Db: InboxDatabase>(
             recovery.failed(conn, group, action, &failure.text).await
         }
     }
+}
+
+/// Dead-letters every claimed message of a group, because any of them may have had an effect.
+async fn reject_all<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'_, Db>,
+    failure: &FailureText,
+) -> Finished {
+    let reason = DeadLetterReason::Rejected;
+    for member in &mut group.members {
+        let outcome = match member.won() {
+            Some(_) => dead_letter::failed(conn, group.handler, member, reason, failure).await,
+            None => Err(Retry::ALONE),
+        };
+        if outcome != Ok(Finished::DeadLetter(reason)) {
+            member.leave(outcome.err().unwrap_or(Retry::ALONE));
+        }
+    }
+    Finished::DeadLetter(reason)
 }
 
 /// Finds the failing message of a group by running a batch again in halves, and other messages one by one.
@@ -59,11 +82,15 @@ fn split<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Retry {
 fn facts<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Facts {
     let message = group.first_message();
     Facts {
-        kind: failure.kind,
+        kind: match failure.kind {
+            // A caller that waits for a response would conclude from a rejection that nothing was written.
+            FailureKind::Escaped if message.options.response.is_some() => FailureKind::Bug,
+            kind => kind,
+        },
         cause: failure.cause,
+        is_lasting: failure.is_lasting || message.uncounted_try() >= backoff::PERSISTENT_AFTER,
         has_conflict_runs_left: message.history.conflicts + 1
             < group.handler.retry.max_conflict_runs,
-        uncounted_try: message.uncounted_try(),
         is_probe: message.is_probe,
     }
 }
@@ -86,7 +113,12 @@ pub(super) async fn apply<Db: InboxDatabase>(
             Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay))
         }
         Action::FailProbe { retry_after } => {
-            tracing::warn!(failure = text, "the probe failed; no attempt is counted");
+            log_limited!(
+                warn,
+                handler.spec.name,
+                failure = text,
+                "the probe failed; no attempt is counted"
+            );
             Err(Retry {
                 cause: Cause::ProbeFailed,
                 after: retry_after,
@@ -112,16 +144,20 @@ fn retry<Db: InboxDatabase>(
     match fault {
         Fault::Conflict => retry,
         Fault::Connection => {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                handler.spec.name,
                 failure,
                 "the handler's connection failed; this does not count as an attempt"
             );
             retry
         }
         Fault::Schema => {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                handler.spec.name,
                 failure,
-                "the schema may have changed; trying another connection"
+                "the schema may have changed; trying again without the cached statements"
             );
             retry.after(backoff::temporary(message.uncounted_try()))
         }
@@ -132,7 +168,9 @@ fn retry<Db: InboxDatabase>(
             retry.after(MISCONFIGURED_DELAY)
         }
         Fault::OwnStatement | Fault::Outage | Fault::InboxTable | Fault::Hook | Fault::NotReady => {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                handler.spec.name,
                 error = failure,
                 "ending the transaction failed; the message will be retried"
             );
@@ -152,7 +190,9 @@ fn postpone<Db: InboxDatabase>(
     let handler_place = place(&handler.spec);
     match fault {
         Fault::Conflict => {
-            tracing::warn!(
+            log_limited!(
+                warn,
+                handler.spec.name,
                 failure,
                 "the handler's transaction keeps conflicting with others"
             );
@@ -164,6 +204,10 @@ fn postpone<Db: InboxDatabase>(
             &format!("a message keeps losing its connection in the handler {handler_place}"),
             failure,
         ),
+        // The session may have met the error of another migration, so only the message's second one raises the alert.
+        Fault::Schema if message.uncounted_try() == 1 => {
+            tracing::debug!(failure, "the schema error recurs")
+        }
         Fault::Schema => alerts.report_fault(
             AlertKind::SchemaMismatch,
             &format!(
@@ -176,7 +220,12 @@ fn postpone<Db: InboxDatabase>(
             &format!("the handler {handler_place} cannot write to an inbox table"),
             failure,
         ),
-        _ => tracing::warn!(failure, "the database was not available to the handler"),
+        _ => log_limited!(
+            warn,
+            handler.spec.name,
+            failure,
+            "the database was not available to the handler"
+        ),
     }
     Retry::new(Cause::Postponed(fault)).after(delay)
 }

@@ -126,7 +126,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                     // The next pass finds out whether the dead letter exists.
                     CommitOutcome::Unknown(_) => return Err(Retry::UNKNOWN_COMMIT),
                     CommitOutcome::Failed(_) => return Err(Retry::INFRASTRUCTURE),
-                    outcome => fence.failure::<Db>(&outcome),
+                    outcome => fence.failure(cx, &outcome),
                 }
             }
             Err(Unhandled::Aborted) => {
@@ -134,14 +134,13 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 session.close().await;
                 return Err(Retry::ABORTED);
             }
-            Err(Unhandled::Failed(failure)) if !failure.must_close() => {
-                conn.roll_back(session).await;
+            Err(Unhandled::Failed(mut failure)) => {
+                conn.roll_back_after(session, &mut failure).await;
                 return self
                     .record_failure(cx, member, failure)
                     .await
                     .and(Ok(false));
             }
-            Err(Unhandled::Failed(failure)) => failure,
             Err(_) => {
                 session.close().await;
                 self.fail(Failure::too_slow(spec).text);
@@ -221,7 +220,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
 /// Returns the number of immediate runs for a hook that meets `fault`.
 const fn max_runs(fault: Fault) -> u32 {
     match fault {
-        // A new connection fixes a stale prepared statement. Anything else lasts until someone changes the database.
+        // The second run has no stale prepared statement. Anything else lasts until someone changes the database.
         Fault::Schema | Fault::InboxTable => 2,
         _ => 5,
     }

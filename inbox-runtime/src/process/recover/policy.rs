@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use inbox_core::__internal::ErrorClass;
 
-use crate::backoff::PERSISTENT_AFTER;
 use crate::db::DeadLetterReason;
 use crate::process::failure::{Class, FailureKind, classify};
 use crate::process::outcome::Fault;
@@ -20,8 +19,8 @@ pub(super) struct Facts {
     pub(super) cause: Option<ErrorClass>,
     /// Whether the retry policy allows another immediate run after a conflict.
     pub(super) has_conflict_runs_left: bool,
-    /// Which uncounted try this is, starting at 1.
-    pub(super) uncounted_try: u32,
+    /// Whether another connection is unlikely to help.
+    pub(super) is_lasting: bool,
     pub(super) is_probe: bool,
 }
 
@@ -53,7 +52,6 @@ pub(super) fn decide(facts: Facts) -> Action {
             Action::Postpone(fault)
         }
     };
-    let is_new = facts.uncounted_try < PERSISTENT_AFTER;
     let class = classify(facts.kind, facts.cause);
     let retry_after = match class {
         Class::Retryable(delay) => delay,
@@ -62,7 +60,7 @@ pub(super) fn decide(facts: Facts) -> Action {
     match class {
         Class::Infrastructure(fault) => match fault {
             Fault::Schema if facts.is_probe => Action::FailProbe { retry_after },
-            Fault::Connection | Fault::Schema => retry_if(is_new, fault),
+            Fault::Connection | Fault::Schema => retry_if(!facts.is_lasting, fault),
             Fault::Conflict => retry_if(facts.has_conflict_runs_left, fault),
             Fault::OwnStatement | Fault::Configuration => Action::Retry(fault),
             _ => Action::Postpone(fault),
@@ -95,8 +93,8 @@ mod tests {
         let (error, minute) = (Handler(None), Some(Duration::from_secs(60)));
         let count = |retry_after, is_permanent| Action::CountAttempt { retry_after, is_permanent };
         let fail_probe = |retry_after| Action::FailProbe { retry_after };
-        let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, uncounted_try: 1, is_probe: false };
-        let lasting = |kind, cause| Facts { has_conflict_runs_left: false, uncounted_try: PERSISTENT_AFTER, ..first(kind, cause) };
+        let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, is_lasting: false, is_probe: false };
+        let lasting = |kind, cause| Facts { has_conflict_runs_left: false, is_lasting: true, ..first(kind, cause) };
         let probe = |kind, cause| Facts { is_probe: true, ..first(kind, cause) };
         let table = [
             (first(error, None),                        count(None, false)),

@@ -2,7 +2,7 @@
 //!
 //! After a crash here, the redelivery's claim shows whether the commit succeeded. An unknown outcome is never acked.
 
-use super::fence::{Fence, gone_behind_pooler};
+use super::fence::Fence;
 use super::leases;
 use crate::connection::timed_out;
 use crate::db::{CommitOutcome, InboxDatabase, Session};
@@ -39,14 +39,11 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
         }
         (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
         (CommitOutcome::LeaseLost, _) => Err(lease_lost().into()),
-        (CommitOutcome::Gone, _) if conn.cx.settings.behind_pooler => {
-            Err(Abort::Failed(gone_behind_pooler(group)))
-        }
         (outcome, _) => {
-            let failure = fence.failure::<Db>(&outcome);
+            let mut failure = fence.failure(conn.cx, &outcome);
             // After any other outcome, the session's state is unknown, so it is closed.
-            if matches!(outcome, CommitOutcome::Refused(_)) && !failure.must_close() {
-                conn.roll_back(session).await;
+            if matches!(outcome, CommitOutcome::Refused(_)) {
+                conn.roll_back_after(session, &mut failure).await;
             }
             Err(Abort::Failed(failure))
         }

@@ -8,6 +8,7 @@ use inbox_core::handler::Response;
 use smallvec::SmallVec;
 
 use super::{leases, response};
+use crate::context::Context;
 use crate::db::{
     AttemptCounts, ClaimKey, CommitOutcome, CommitRequest, FailureText, InboxDatabase, Lease,
     Session,
@@ -76,6 +77,7 @@ impl<'a> Fence<'a> {
     /// Explains an outcome in which the inbox committed nothing.
     pub(in crate::process) fn failure<Db: InboxDatabase>(
         &self,
+        cx: &Context<Db>,
         outcome: &CommitOutcome,
     ) -> Failure {
         let caused_by = |what: &str, error: &sqlx::Error| Failure {
@@ -90,11 +92,14 @@ impl<'a> Fence<'a> {
                     .as_deref()
                     .unwrap_or("the error is not known")
             )),
-            CommitOutcome::UnbalancedSavepoints(depth) => Failure::bug(format!(
-                "the handler left the driver at transaction depth {depth} instead of 1: a savepoint was neither \
-                 released nor rolled back (a nested SeaORM transaction was dropped, or `mem::forget` was used), or \
-                 the transaction was ended"
-            )),
+            CommitOutcome::OpenSavepoint => Failure::bug(
+                "a savepoint was neither released nor rolled back: a nested SeaORM transaction was dropped, \
+                 `mem::forget` was used, or a timeout interrupted its release",
+            ),
+            CommitOutcome::SurplusRollback => Failure::bug(
+                "the handler returned Ok although a nested `begin` failed or was interrupted, for example by a \
+                 timeout, which made sqlx roll back the handler's transaction; return that error",
+            ),
             CommitOutcome::OutOfSync => Failure::bug(
                 "the handler left a statement half-read (such as a COPY), so the connection is out of sync; read it \
                  to the end",
@@ -104,24 +109,13 @@ impl<'a> Fence<'a> {
             }
             CommitOutcome::Refused(error) => caused_by("COMMIT was refused", error),
             CommitOutcome::Failed(error) => Failure::new(FailureKind::Infrastructure, error),
+            _ if cx.settings.behind_pooler => {
+                Failure::escaped("leave COMMIT and ROLLBACK to the inbox")
+            }
             _ => Failure::bug(
                 "the handler ended the inbox transaction itself (COMMIT, ROLLBACK, PREPARE TRANSACTION, or a \
                  statement that implies one); leave that to the inbox",
             ),
         }
     }
-}
-
-/// Explains [`CommitOutcome::Gone`] on a session that is not read-only between transactions. The message is rejected,
-/// because each retry could repeat the handler's writes.
-pub(super) fn gone_behind_pooler<Db: InboxDatabase>(group: &Group<'_, Db>) -> Failure {
-    let mut failure = Failure::bug(
-        "the handler ended the inbox transaction itself; leave that to the inbox, and review any writes that followed, \
-         because behind a transaction pooler they were committed",
-    );
-    // A caller that waits for a response would conclude from a rejection that nothing was written.
-    if group.first_message().options.response.is_none() {
-        failure.kind = FailureKind::Rejected;
-    }
-    failure
 }

@@ -12,7 +12,6 @@ use inbox_core::handler::Response;
 use tracing::{Instrument as _, Span};
 
 use super::response;
-use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 use crate::observe::{FailPoint, record_error};
@@ -160,7 +159,7 @@ async fn call<Db: InboxDatabase>(
 pub(super) async fn abort<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
-    mut session: Session<Db>,
+    session: Session<Db>,
     unhandled: Unhandled,
 ) -> Abort<Db> {
     let spec = &group.handler.spec;
@@ -168,13 +167,8 @@ pub(super) async fn abort<Db: InboxDatabase>(
         Unhandled::Failed(failure) if holds_only_the_claim(group, &failure) => {
             Abort::Blocked(Blocked::Undecodable(failure.text), Box::new(session))
         }
-        // Roll back before closing, so that the locks are released before the retry.
-        Unhandled::Failed(failure) if failure.must_close() => {
-            let _ = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
-            Abort::Failed(failure)
-        }
-        Unhandled::Failed(failure) => {
-            conn.roll_back(session).await;
+        Unhandled::Failed(mut failure) => {
+            conn.roll_back_after(session, &mut failure).await;
             Abort::Failed(failure)
         }
         Unhandled::SomeUndecodable(positions) => {

@@ -27,4 +27,6 @@ mod parking;
 #[cfg(feature = "servers")]
 mod renamed_source;
 #[cfg(feature = "servers")]
+mod repeated;
+#[cfg(feature = "servers")]
 mod waiting;

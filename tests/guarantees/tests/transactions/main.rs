@@ -9,6 +9,8 @@ mod chaining;
 mod deferred;
 mod fence;
 #[cfg(feature = "servers")]
+mod interrupted;
+#[cfg(feature = "servers")]
 mod isolation;
 #[cfg(feature = "servers")]
 mod leftovers;

@@ -293,7 +293,7 @@ async fn duplicates_that_share_a_transaction_cost_one_round_trip_for_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_next_message() {
+async fn a_worker_that_released_its_connection_needs_three_round_trips_for_the_next_message() {
     let worker = TappedWorker::with(1).await;
     eventually("the connection is back in the pool", || async {
         worker.trips.seen().len() == 3
@@ -303,7 +303,7 @@ async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_nex
     // The reset, the driver's transaction count, and the pool's ping.
     assert_eq!(
         statements(&trips),
-        [10 - usize::from(worker.is_13), 1, 0],
+        [11 - usize::from(worker.is_13), 2, 0],
         "{}",
         listed(&trips)
     );
@@ -311,10 +311,12 @@ async fn a_worker_that_released_its_connection_needs_two_round_trips_for_the_nex
     let mut trips = worker.asked().await;
     // On the pool's other connection, the driver may have to prepare the handler's statements.
     trips.retain(|trip| trip.statements > 0 || !trip.says("PREPARE "));
-    // The pool's ping, the session setup, and the claim. The claim adds two PREPAREs and ends an empty transaction.
+    // The pool's ping, the session setup, the driver's spare level, and the claim. The claim adds two PREPAREs and ends
+    // an empty transaction.
     let expected = [
         0,
         9 - usize::from(worker.is_13),
+        1,
         3 + CLAIM,
         OWN,
         OWN,
