@@ -67,7 +67,15 @@ async fn explore<Db: TestDatabase>() {
     for (name, count) in &counts {
         eprintln!("{:<12}{name:<20}{count:>8}", Db::NAME);
     }
-    for event in ["crashes", "purged claims", "Deploy", "Rerun", "Rewind"] {
+    for event in [
+        "crashes",
+        "purged claims",
+        "Deploy",
+        "ReplaceMailer",
+        "Rerun",
+        "Resend",
+        "Rewind",
+    ] {
         assert!(
             counts.get(event) > Some(&0),
             "no {event}; raise INBOX_MODEL_STEPS"

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use inbox_runtime::testing::FailPoint;
 
 use crate::operation::{Behavior, Operation, Setup, Step};
-use crate::version::{Queue, Topic, Version};
+use crate::version::{Queue, Topic, Version, notice_type};
 
 /// Time stops advancing on this day.
 pub(crate) const LAST_DAY: u32 = 8;
@@ -44,6 +44,8 @@ pub(crate) struct State {
     pub(crate) compensations: u32,
     /// The number of different ids among the messages that the handler and the hook have sent.
     pub(crate) outgoing_ids: u32,
+    /// The number of its local messages that the mailer has handled. There is one for each outgoing id.
+    pub(crate) notices: u32,
     pub(crate) is_claimed: bool,
     pub(crate) letter: Option<Letter>,
     pub(crate) row: Option<Row>,
@@ -80,6 +82,10 @@ const DUE: Option<Row> = Some(Row::Pending { is_due: true });
 const DELAYED: Option<Row> = Some(Row::Pending { is_due: false });
 
 impl State {
+    pub(crate) fn waiting_notices(self) -> u32 {
+        self.outgoing_ids - self.notices
+    }
+
     fn is_dead(self) -> bool {
         matches!(self.letter, Some(Letter::Open | Letter::Late))
     }
@@ -110,6 +116,10 @@ pub(crate) struct Message {
     /// Whether a processed row with its payload exists. This is read from the database, because it depends on which
     /// version won the lease.
     pub(crate) can_rerun: bool,
+    /// The number of its messages for the broker that are in the outbox, and not erased.
+    resendable: u32,
+    /// The number of copies that resends have added at the broker.
+    pub(crate) resent: u32,
     /// The number of reruns that an operator has asked for.
     reruns: u32,
     /// Whether its row or its dead letter belongs to a rerun that has not taken effect.
@@ -162,6 +172,8 @@ pub(crate) struct Service {
 
 pub(crate) struct Model {
     pub(crate) services: [Service; 2],
+    /// The version of the mailer that runs. The new one has run before, and was rolled back.
+    pub(crate) mailer: Version,
 }
 
 impl Model {
@@ -174,7 +186,10 @@ impl Model {
         services[0].running.push(Version::Old);
         services[1].running.push(Version::New);
         services[setup.hooked_service].has_hook = true;
-        Self { services }
+        Self {
+            services,
+            mailer: Version::Old,
+        }
     }
 
     /// Chooses the step's message. Returns `None` if the operation does not apply to the current state.
@@ -224,7 +239,8 @@ impl Model {
             AdvanceTime if !self.services.iter().all(can_wait) => return None,
             Deploy if is_deploying => return None,
             Retire if !is_deploying || !service.broker.is_empty() => return None,
-            Fix | Pause | Resume | SwitchMode | Deploy | Retire | AdvanceTime | Purge => 0,
+            Fix | Pause | Resume | SwitchMode | Deploy | Retire | AdvanceTime | Purge
+            | ReplaceMailer | Resend => 0,
         };
         Some(message)
     }
@@ -234,20 +250,34 @@ impl Model {
             .services
             .iter()
             .filter_map(|it| it.messages.get(message));
-        let is_refused =
-            step.operation == Operation::Erase && copies.any(|it| it.state.is_unfinished());
+        let is_refused = step.operation == Operation::Erase
+            && copies.any(|it| it.state.is_unfinished() || it.state.waiting_notices() > 0);
+        if step.operation == Operation::ReplaceMailer {
+            self.mailer = self.mailer.other();
+        }
         for (number, service) in self.services.iter_mut().enumerate() {
             service.events = Events {
                 is_refused,
                 ..Events::default()
             };
             if number == step.service
-                || matches!(step.operation, Operation::AdvanceTime | Operation::Purge)
+                || matches!(
+                    step.operation,
+                    Operation::AdvanceTime
+                        | Operation::Purge
+                        | Operation::Erase
+                        | Operation::Resend
+                )
             {
                 service.apply(step, message);
             }
             service.work();
             service.check_guarantee();
+            for (number, Message { state, .. }) in service.messages.iter_mut().enumerate() {
+                if self.mailer.notices().contains(&notice_type(number)) {
+                    state.notices = state.outgoing_ids;
+                }
+            }
         }
     }
 }
@@ -352,7 +382,14 @@ impl Service {
                 self.state(number).row = None;
                 self.reorder(number);
             }
-            Erase | Purge => {}
+            Erase if !self.events.is_refused && number < self.messages.len() => {
+                self.messages[number].resendable = 0
+            }
+            Resend => self
+                .messages
+                .iter_mut()
+                .for_each(|it| it.resent += it.resendable),
+            Erase | Purge | ReplaceMailer => {}
             Fix => self
                 .messages
                 .iter_mut()
@@ -477,6 +514,7 @@ impl Service {
         let message = &mut self.messages[number];
         message.state.effects += 1;
         message.state.outgoing_ids += 1;
+        message.resendable += 1;
         message.is_rerunning = false;
         if !message.state.is_claimed {
             (message.state.is_claimed, message.claimed_on) = (true, self.today);
@@ -492,6 +530,7 @@ impl Service {
             // If the first run was forgotten, the hook publishes under the same id again.
             message.state.outgoing_ids += u32::from(message.state.compensations == 0);
             message.state.compensations += 1;
+            message.resendable += 1;
         }
     }
 

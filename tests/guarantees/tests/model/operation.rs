@@ -62,6 +62,10 @@ pub(crate) enum Operation {
     Deploy,
     /// Stops one of two running versions.
     Retire,
+    /// Replaces the mailer, which handles the local messages, with its other version.
+    ReplaceMailer,
+    /// Sends everything in the outbox again.
+    Resend,
     ExpireLeases,
     /// Advances the time of both services by a day.
     AdvanceTime,
@@ -133,7 +137,7 @@ fn operation(rng: &mut Rng) -> Operation {
         ..85 => any(rng, &[Succeed, Succeed, Fail, Postpone, Reject, Reject]),
         _ => Crash(any(rng, &[BeforeStore, BeforeCommit, AfterCommit])),
     };
-    match rng.u8(..100) {
+    match rng.u8(..104) {
         ..12 => Deliver(behavior),
         12..21 => Duplicate(behavior),
         21..23 => Rewind(behavior),
@@ -143,6 +147,7 @@ fn operation(rng: &mut Rng) -> Operation {
         50..60 => any(rng, &[RetryNow(behavior), ForceReplay(behavior)]),
         60..82 => any(rng, &[Discard, Cancel, Skip, Resume, ExpireLeases, Purge]),
         82..90 => any(rng, &[Deploy, Retire, Retire]),
+        100.. => any(rng, &[ReplaceMailer, ReplaceMailer, Resend]),
         _ => any(rng, &[Erase, Fix, Pause, SwitchMode, AdvanceTime, Forget]),
     }
 }

@@ -14,6 +14,7 @@ use inbox_runtime::{HandlerError, InboxBuilder, Tx};
 use tokio::sync::{Notify, oneshot};
 
 use crate::operation::Behavior;
+use crate::version::{MAILER, NOTICES, notice_type};
 
 const DELAY: Duration = Duration::from_hours(1);
 
@@ -106,7 +107,10 @@ impl<Db: TestDatabase> Scripted<Db> {
     }
 
     async fn handle(&self, message: &Incoming<'_>, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        let (_, number): Payload = serde_json::from_slice(&message.envelope().payload)?;
+        let (consumer, number): Payload = serde_json::from_slice(&message.envelope().payload)?;
+        if self.spec.consumer == MAILER {
+            return book(tx, &consumer, &format!("{number} notified")).await;
+        }
         record(tx, self.spec.consumer, number, self.spec.name).await?;
         match self.script.lock().unwrap().behaviors[number] {
             Behavior::Succeed | Behavior::Crash(_) => Ok(()),
@@ -148,20 +152,30 @@ async fn compensate<Db: TestDatabase>(
     record(tx, &consumer, number, "hook").await
 }
 
-/// Writes the function's name to the ledger, and publishes a message.
+/// Writes the function's name to the ledger, and publishes a message for the broker and a local one.
 async fn record<Db: TestDatabase>(
     tx: &mut Tx<Db>,
     consumer: &str,
     number: usize,
     function: &str,
 ) -> Result<(), HandlerError> {
+    book(tx, consumer, &format!("{number} ran {function}")).await?;
+    tx.publish(destination(consumer, number), function).await?;
+    let notice = tx.publish(NOTICES, &(consumer, number)).local();
+    notice.message_type(notice_type(number)).await?;
+    Ok(())
+}
+
+async fn book<Db: TestDatabase>(
+    tx: &mut Tx<Db>,
+    consumer: &str,
+    entry: &str,
+) -> Result<(), HandlerError> {
     let order = OrderPlaced {
         account: consumer.to_owned(),
         amount: 1,
     };
-    Db::bill(tx, &order, &format!("{number} ran {function}")).await?;
-    tx.publish(destination(consumer, number), function).await?;
-    Ok(())
+    Ok(Db::bill(tx, &order, entry).await?)
 }
 
 /// Returns the queue for the messages that one message causes.

@@ -1,4 +1,4 @@
-//! The system under test: two services and a relay on one database, a broker and an operator.
+//! The system under test: two services, a mailer and a relay on one database, a broker and an operator.
 //!
 //! A test cannot move every clock, so the model's days lie in the past. New rows are backdated to the model's day, and
 //! the recorded retention is longer by the distance from that day to the real time.
@@ -17,13 +17,13 @@ use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place};
+use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, SourceConfig};
 use sqlx::{Database as _, Pool, Postgres, Sqlite};
 
 use crate::model::{LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
 use crate::operation::{Behavior, Operation, Setup, Step};
 use crate::process::{Process, Script, Scripted, destination};
-use crate::version::{PAYMENTS, REFUNDS, Version};
+use crate::version::{MAILER, NOTICES, PAYMENTS, REFUNDS, Version};
 
 const HOUR: u64 = 60 * 60;
 const DAY: u64 = 24 * HOUR;
@@ -42,6 +42,7 @@ pub(crate) struct System<Db: TestDatabase> {
     scripts: [Arc<Mutex<Script>>; 2],
     /// Indexed by service and version.
     processes: [[Option<Process>; 2]; 2],
+    mailer: Option<Process>,
     _relay: Process,
 }
 
@@ -80,8 +81,11 @@ impl<Db: TestDatabase> System<Db> {
             broker,
             scripts: Default::default(),
             processes: Default::default(),
+            mailer: None,
             _relay: Process::start(relay, Arc::default()).await,
         };
+        system.replace_mailer(Version::New).await;
+        system.replace_mailer(model.mailer).await;
         for (number, service) in model.services.iter().enumerate() {
             // Later processes have the shorter, real retention, which must not replace the recorded one.
             let distance = now() - system.first_day - HOUR;
@@ -135,6 +139,9 @@ impl<Db: TestDatabase> System<Db> {
         } else if matches!(step.operation, Operation::SwitchMode | Operation::Retire) {
             self.kill(step.service, step.version);
         }
+        if step.operation == Operation::ReplaceMailer {
+            self.replace_mailer(model.mailer).await;
+        }
         self.deploy(step.service, service).await;
     }
 
@@ -167,7 +174,7 @@ impl<Db: TestDatabase> System<Db> {
         let mut select = format!(
             "SELECT concat_ws(' ', account, msg_id), id FROM ledger
              UNION ALL SELECT concat_ws(' ', min(destination), 'sent'), 0 FROM inbox_outbox
-                 GROUP BY message_id HAVING count(sent_at) = count(*)
+                 WHERE is_local = 0 GROUP BY message_id HAVING count(sent_at) = count(*)
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'kept'), 0 FROM inbox_messages
                  WHERE status = 'done' AND length(payload) > 0
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_processed_messages
@@ -186,6 +193,10 @@ impl<Db: TestDatabase> System<Db> {
         });
         for line in Db::texts(&self.pool, &format!("{select} ORDER BY 2")).await {
             let words = Vec::from_iter(line.split(' '));
+            // The ids of its messages are derived, so `check` counts its rows instead.
+            if words[0] == MAILER && !words.contains(&"letter") {
+                continue;
+            }
             let service = SERVICES
                 .iter()
                 .position(|it| it.consumer == words[0])
@@ -200,6 +211,7 @@ impl<Db: TestDatabase> System<Db> {
                     state.effects += 1;
                     snapshot.effects.push(number);
                 }
+                ["notified"] => state.notices += 1,
                 ["sent"] => state.outgoing_ids += 1,
                 ["kept"] => snapshot.done.push(number),
                 ["claim"] if !state.is_claimed => state.is_claimed = true,
@@ -261,11 +273,12 @@ impl<Db: TestDatabase> System<Db> {
                     .broker
                     .queue_state(&destination(consumer, number))
                     .ready;
-                assert_eq!(
-                    sent,
-                    (expected.effects + expected.compensations) as usize,
-                    "the messages that {consumer} sent for message {number}"
-                );
+                let resent = service.messages[number].resent;
+                if sent != (expected.effects + expected.compensations + resent) as usize {
+                    return Err(format!(
+                        "{consumer} sent {sent} messages for message {number}"
+                    ));
+                }
             }
             let (mut actual, mut expected) = (
                 snapshot.effects.clone(),
@@ -278,6 +291,23 @@ impl<Db: TestDatabase> System<Db> {
             expected.sort_by_key(|&it| key_of(it));
             assert_eq!(actual, expected, "the order of {consumer}");
         }
+        let messages = model.services.iter().flat_map(|it| &it.messages);
+        let expected: u32 = messages.map(|it| it.state.waiting_notices()).sum();
+        let unfinished = format!(
+            "SELECT (SELECT count(*) FROM inbox_outbox WHERE status <> 'sent')
+                 + (SELECT count(*) FROM inbox_messages WHERE consumer_name = '{MAILER}' AND status <> 'done')"
+        );
+        let actual = Db::number(&self.pool, &unfinished).await;
+        if actual != i64::from(expected) {
+            return Err(format!(
+                "{actual} published messages are unfinished, instead of {expected}"
+            ));
+        }
+        assert_eq!(
+            self.broker.queue_state(NOTICES).ready,
+            0,
+            "local messages at the broker"
+        );
         Ok(snapshots)
     }
 
@@ -344,7 +374,8 @@ impl<Db: TestDatabase> System<Db> {
             Erase => _ = admin.erase(&filter.all_consumers(), "ada").await?,
             Pause => _ = admin.pause(consumer, "ada").await?,
             Resume => _ = admin.resume(consumer, "ada").await?,
-            Fix | SwitchMode | Deploy | Retire => {}
+            Resend => _ = admin.outbox().resend(&Filter::new(), "ada", drop).await?,
+            Fix | SwitchMode | Deploy | Retire | ReplaceMailer => {}
             ExpireLeases => {
                 self.end_waits(&format!(
                     "status = 'processing' AND consumer_name = '{consumer}'"
@@ -412,6 +443,21 @@ impl<Db: TestDatabase> System<Db> {
             self.broker
                 .disconnect(&queue.name(SERVICES[number].consumer));
         }
+    }
+
+    async fn replace_mailer(&mut self, version: Version) {
+        self.mailer = None;
+        let spec = HandlerSpec::new(MAILER, "notify").on(version.notices());
+        // Its claims outlast the model's days, so that a repeated id is always a duplicate.
+        let retention = Retention::from(Duration::from_secs(60 * DAY));
+        let mailer = Inbox::builder(separate(&self.pool))
+            .source(NOTICES, SourceConfig::local())
+            .register(Scripted::<Db>::new(spec, &Arc::default(), false))
+            .concurrency(1)
+            .retention(retention.purge(None))
+            .poll_interval(POLL_INTERVAL)
+            .report_interval(None);
+        self.mailer = Some(Process::start(mailer, Arc::default()).await);
     }
 
     /// Starts each version that should be running and is not.

@@ -3,6 +3,15 @@
 pub(crate) const PAYMENTS: &str = "payments";
 pub(crate) const REFUNDS: &str = "refunds";
 
+/// The consumer of the local messages, and their destination.
+pub(crate) const MAILER: &str = "mailer";
+pub(crate) const NOTICES: &str = "notices";
+
+/// Returns the type of the local messages that a message causes.
+pub(crate) fn notice_type(message: usize) -> &'static str {
+    Version::New.notices()[usize::from(message.is_multiple_of(3))]
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Version {
     #[default]
@@ -43,6 +52,14 @@ impl Version {
         match self {
             Self::Old => &[Topic::Payment],
             Self::New => &[Topic::Payment, Topic::Refund, Topic::Fee],
+        }
+    }
+
+    /// Returns the types that this version of the mailer takes.
+    pub(crate) fn notices(self) -> &'static [&'static str] {
+        match self {
+            Self::Old => &["letter"],
+            Self::New => &["letter", "call"],
         }
     }
 
