@@ -247,7 +247,8 @@ impl Group {
                 .cmd("XREAD")
                 .arg(("COUNT", 1, "BLOCK", limit.as_millis()))
                 .arg(("STREAMS", &self.stream, after)),
-            None => pipeline.cmd("PING"),
+            // This only keeps the shape of the response. A user with `+@stream` may not send `PING`.
+            None => pipeline.cmd("XLEN").arg(&self.stream),
         };
         pipeline.add_command(self.script(FIND_GAP)).arg(true);
         pipeline.add_command(self.read(">", count)).ignore_errors();

@@ -150,3 +150,18 @@ async fn redis_without_info_is_not_checked_and_starts() {
     assert!(source.gap().await.is_err(), "a denied check passed");
     running.stop().await;
 }
+
+#[tokio::test]
+async fn redis_waits_on_an_empty_stream_with_only_the_documented_permissions() {
+    let (stream, user) = (redis::TestStream::new().await, unique("user"));
+    let rules = "on >secret ~$key +@stream +eval";
+    stream.run(&format!("ACL SETUSER {user} {rules}")).await;
+    let broker = Redis::new(Endpoint::new(&stream.url).user(user, "secret"));
+    let source = broker.stream(&stream.key, redis::GROUP);
+    let mut assignment = source.open(std::num::NonZeroUsize::MIN).await.unwrap();
+    let idle = tokio::time::timeout(Duration::from_secs(1), assignment.deliveries.next()).await;
+    assert!(idle.is_err(), "{idle:?}");
+    stream.publish(&["m-1"]).await;
+    let delivery = assignment.deliveries.next().await.unwrap().unwrap();
+    assert_eq!(delivery.envelope.id.as_deref(), Some("m-1"));
+}
