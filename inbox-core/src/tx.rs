@@ -117,7 +117,15 @@ impl<Db: Database> Tx<Db> {
     /// # Ok(()) }
     /// ```
     pub async fn savepoint(&mut self) -> Result<Savepoint<'_, Db>, sqlx::Error> {
-        driver::begin::<Db>(&mut self.conn, None).await?;
+        if let Err(error) = driver::begin::<Db>(&mut self.conn, None).await {
+            // sqlx now rolls back to the savepoint that it could not create. It may find an older one with that name,
+            // which revives an aborted transaction without the changes in between. Giving up a spare level as well
+            // makes the fence refuse the commit.
+            if self.base_depth > 1 {
+                driver::start_rollback::<Db>(&mut self.conn);
+            }
+            return Err(error);
+        }
         let published = self.outbox.causes().mark();
         Ok(Savepoint {
             published,

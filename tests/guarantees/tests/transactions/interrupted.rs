@@ -182,3 +182,27 @@ async fn a_message_whose_writes_may_have_escaped_behind_a_pooler_is_not_retried(
         assert_eq!(sandbox.dead_letters().await, ["rejected"; 3]);
     }
 }
+
+#[inbox_handler(consumer = "billing", max_attempts = 1)]
+async fn ignore_errors(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+    // This savepoint stays on the server, and has the same name as the next one.
+    tx.savepoint().await?.rollback().await?;
+    tx.execute(insert("m-1")).await?;
+    drop(tx.execute("SELECT 1 / 0").await);
+    drop(tx.savepoint().await);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_failed_savepoint_does_not_revive_an_aborted_transaction_without_its_writes() {
+    let sandbox = Postgres::fresh(10).await;
+    let running = sandbox
+        .inbox()
+        .register(ignore_errors::handler())
+        .start()
+        .await;
+    sandbox.deliver(order("m-1")).await;
+    running.stop().await;
+    assert_eq!(sandbox.claims("m-1").await, 0);
+    assert_eq!(sandbox.dead_letters().await.len(), 1);
+}
