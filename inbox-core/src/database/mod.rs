@@ -36,7 +36,7 @@ use crate::tables::{TableKind, Tables};
     message = "`{Self}` is not a supported database",
     label = "not an sqlx 0.9 database, or its feature is not enabled",
     note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)",
-    note = "if you wrote one of these, it is from another version of sqlx: depend on `sqlx = \"0.9\"`, and see `cargo tree -d`"
+    note = "if you wrote one of these, it is from another version of sqlx: name the type from sqlx 0.9, and call older code with `inbox_lend::lend`"
 )]
 pub trait Database: sqlx::Database + Backend {}
 
@@ -50,6 +50,9 @@ pub trait Backend: sqlx::Database {
 
     /// Classifies an error of a source chain, if it comes from the database or its driver.
     fn classify_source(error: &(dyn Error + 'static)) -> Option<ErrorClass> {
+        if let Some(error) = error.downcast_ref::<errors::Classified>() {
+            return Some(error.class);
+        }
         // `#[error(transparent)]` leaves the `sqlx::Error` out of the chain, but not its source.
         match error.downcast_ref::<Box<dyn DatabaseError>>() {
             Some(error) => Some(Self::classify_code(&**error)),

@@ -48,7 +48,7 @@ use super::worker::durability::{Replication, Server};
     message = "`{Self}` is not a supported database",
     label = "not an sqlx 0.9 database, or its feature is not enabled",
     note = "the databases are `sqlx::Postgres` (feature `postgres`), `sqlx::MySql` (feature `mysql`) and `sqlx::Sqlite` (feature `sqlite`)",
-    note = "if you wrote one of these, it is from another version of sqlx: depend on `sqlx = \"0.9\"`, and see `cargo tree -d`"
+    note = "if you wrote one of these, it is from another version of sqlx: name the type from sqlx 0.9, and call older code with `inbox_lend::lend`"
 )]
 #[allow(private_bounds, reason = "this seals the trait and hides its methods")]
 pub trait InboxDatabase: Database + Storage {}

@@ -36,6 +36,15 @@ pub enum ErrorClass {
     Other,
 }
 
+/// An error that states its own class, because its source chain has no error from our version of sqlx.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct Classified {
+    pub class: ErrorClass,
+    pub text: String,
+    pub source: Option<crate::BoxError>,
+}
+
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 struct InboxTableError {

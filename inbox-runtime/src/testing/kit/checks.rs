@@ -261,7 +261,8 @@ where
         assert!(
             change != 0,
             "a message was processed, but the effect is still {}\n\
-             help: measure a number that every message changes, and give each message a unique id",
+             help: measure a number that every message changes, give each message a unique id, and commit any \
+             transaction that the handler begins",
             trial.effect_before
         );
         let points = process.tripwire.take_points();

@@ -1,0 +1,301 @@
+//! Recognizes the statements that must not reach the server as they are, by their first keywords.
+//!
+//! A text may hold several statements, and a `COMMIT` among them would commit the claim with half of the effects.
+//! Finding their starts needs only the rules for quotes and comments, from section 4.1 of PostgreSQL's manual.
+
+/// The isolation levels as `SHOW` prints them, from the lowest.
+pub(crate) const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
+
+/// Diesel sends these when it connects. sqlx has set both.
+const SETUP: [&str; 2] = ["SET TIME ZONE 'UTC'", "SET CLIENT_ENCODING TO 'UTF8'"];
+
+/// deadpool-postgres recycles a connection with this. It would erase a tenant's setting, and the guard that keeps the
+/// inbox's session read-only.
+const RESET: &str = "CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNLISTEN *; \
+    SELECT pg_advisory_unlock_all(); DISCARD TEMP; DISCARD SEQUENCES;";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Command {
+    /// A text without a statement, which pools send as a ping.
+    Empty,
+    /// A statement that has no effect on a new connection.
+    Setup(String),
+    /// A pool's reset, which is ignored.
+    Reset,
+    Begin(Modes),
+    SetTransaction(Modes),
+    Commit,
+    Rollback,
+    /// `SAVEPOINT`, `RELEASE` or `ROLLBACK TO`, with a name that the loan does not use.
+    Savepoint(String),
+    /// What is not supported, and the remedy.
+    Refused(&'static str),
+    Other(String),
+}
+
+/// The options of a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Modes {
+    /// A position in [`LEVELS`].
+    pub(crate) isolation: usize,
+    pub(crate) is_read_only: bool,
+}
+
+/// Returns at least one command. The text stays in one piece if all of its statements are ordinary.
+pub(crate) fn commands(text: &str) -> Vec<Command> {
+    if SETUP.contains(&text) {
+        return vec![Command::Setup(text.to_owned())];
+    }
+    if text == RESET {
+        return vec![Command::Reset];
+    }
+    let statements = statements(text);
+    if statements.is_empty() {
+        return vec![Command::Empty];
+    }
+    if statements.iter().all(|sql| recognize(sql).is_none()) {
+        return vec![Command::Other(text.to_owned())];
+    }
+    let command = |sql: &str| recognize(sql).unwrap_or_else(|| Command::Other(sql.to_owned()));
+    statements.into_iter().map(command).collect()
+}
+
+fn recognize(sql: &str) -> Option<Command> {
+    // No statement below has more, and an INSERT can have millions.
+    let words = tokens(sql)
+        .filter(|token| is_word(token) && *token != ",")
+        .take(16);
+    let words = Vec::from_iter(words.map(str::to_ascii_uppercase));
+    let mut words = Vec::from_iter(words.iter().map(String::as_str));
+    // These words are optional.
+    if let [
+        "BEGIN" | "COMMIT" | "END" | "ROLLBACK" | "ABORT",
+        "WORK" | "TRANSACTION",
+        ..,
+    ]
+    | ["SET", "SESSION", ..] = words[..]
+    {
+        words.remove(1);
+    }
+    Some(match &words[..] {
+        ["BEGIN", rest @ ..] | ["START", "TRANSACTION", rest @ ..] => Command::Begin(modes(rest)?),
+        ["SET", "TRANSACTION", rest @ ..] => Command::SetTransaction(modes(rest)?),
+        [
+            "SET",
+            "CHARACTERISTICS" | "DEFAULT_TRANSACTION_ISOLATION" | "DEFAULT_TRANSACTION_READ_ONLY",
+            ..,
+        ] => Command::Refused("defaults for transactions; name the options in BEGIN"),
+        // A pool's setup would redirect the writes of other connections, and of later messages.
+        ["SET", "SEARCH_PATH" | "SCHEMA", ..] | ["RESET", "ALL"] => Command::Refused(
+            "SET search_path or RESET ALL; use SET LOCAL, or configure the inbox's pool instead",
+        ),
+        ["COMMIT" | "END"] | ["COMMIT" | "END", "AND", "NO", "CHAIN"] => Command::Commit,
+        ["ROLLBACK" | "ABORT"] | ["ROLLBACK" | "ABORT", "AND", "NO", "CHAIN"] => Command::Rollback,
+        // All versions of sqlx use the same names. A rollback would stop at the driver's savepoint instead of ours.
+        ["SAVEPOINT" | "RELEASE", ..] | ["ROLLBACK", "TO", ..] => {
+            Command::Savepoint(sql.replace("_sqlx_savepoint_", "_lent_savepoint_"))
+        }
+        ["COMMIT" | "END" | "ROLLBACK" | "ABORT", ..] | ["PREPARE", "TRANSACTION", ..] => {
+            Command::Refused("two-phase commit or AND CHAIN; use a plain COMMIT or ROLLBACK")
+        }
+        ["COPY", ..] => Command::Refused(
+            "COPY; use INSERT or SELECT, or call `copy_in_raw` on the handler's `tx` outside the loan",
+        ),
+        ["LISTEN", ..] => {
+            Command::Refused("LISTEN; listen on a connection of your own, outside the handler")
+        }
+        _ => return None,
+    })
+}
+
+/// Returns `None` for anything else, such as a syntax error, which the server then reports.
+fn modes(mut words: &[&str]) -> Option<Modes> {
+    let mut modes = Modes::default();
+    while !words.is_empty() {
+        words = match words {
+            [
+                "ISOLATION",
+                "LEVEL",
+                "READ",
+                "COMMITTED" | "UNCOMMITTED",
+                rest @ ..,
+            ] => rest,
+            ["ISOLATION", "LEVEL", "REPEATABLE", "READ", rest @ ..] => {
+                modes.isolation = 1;
+                rest
+            }
+            ["ISOLATION", "LEVEL", "SERIALIZABLE", rest @ ..] => {
+                modes.isolation = 2;
+                rest
+            }
+            ["READ", access @ ("ONLY" | "WRITE"), rest @ ..] => {
+                modes.is_read_only = *access == "ONLY";
+                rest
+            }
+            ["DEFERRABLE", rest @ ..] | ["NOT", "DEFERRABLE", rest @ ..] => rest,
+            _ => return None,
+        };
+    }
+    Some(modes)
+}
+
+/// Splits a text at its semicolons, and leaves out the parts without a statement.
+fn statements(text: &str) -> Vec<&str> {
+    let (mut statements, mut start, mut end) = (Vec::new(), 0, 0);
+    for token in tokens(text) {
+        end += token.len();
+        if token == ";" {
+            statements.push(&text[start..end - 1]);
+            start = end;
+        }
+    }
+    statements.push(&text[start..]);
+    statements.retain(|sql| tokens(sql).any(is_word));
+    statements
+}
+
+/// Returns `false` for spaces and comments.
+fn is_word(token: &str) -> bool {
+    !matches!(
+        token.as_bytes(),
+        [b' ' | b'\t'..=b'\r'] | [b'-', b'-', ..] | [b'/', b'*', ..]
+    )
+}
+
+fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        // An unterminated token takes the rest.
+        let token;
+        (token, sql) = sql.split_at_checked(token_length(sql).unwrap_or(sql.len()))?;
+        (!token.is_empty()).then_some(token)
+    })
+}
+
+fn token_length(sql: &str) -> Option<usize> {
+    let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '_' || !c.is_ascii();
+    let quoted = |quote: &str| Some(sql.strip_prefix(quote)?.find(quote)? + 2 * quote.len());
+    match sql.as_bytes() {
+        [b'-', b'-', ..] => sql.find(['\n', '\r']),
+        [b'/', b'*', ..] => comment_length(sql.as_bytes()),
+        // A doubled quote reads as two tokens, which does no harm.
+        [b'\'', ..] => quoted("'"),
+        [b'"', ..] => quoted("\""),
+        [b'E' | b'e', b'\'', ..] => escape_string_length(sql.as_bytes()),
+        [b'$', b'0'..=b'9', ..] => Some(1),
+        [b'$', ..] => match sql[1..].trim_start_matches(is_letter) {
+            rest if rest.starts_with('$') => quoted(&sql[..=sql.len() - rest.len()]),
+            _ => Some(1),
+        },
+        _ if sql.starts_with(is_letter) => sql.find(|c| !is_letter(c) && c != '$'),
+        _ => Some(1),
+    }
+}
+
+/// These comments nest.
+fn comment_length(sql: &[u8]) -> Option<usize> {
+    let (mut at, mut depth) = (2, 1_usize);
+    while depth > 0 {
+        (at, depth) = match sql.get(at..at + 2)? {
+            b"/*" => (at + 2, depth + 1),
+            b"*/" => (at + 2, depth - 1),
+            _ => (at + 1, depth),
+        };
+    }
+    Some(at)
+}
+
+fn escape_string_length(sql: &[u8]) -> Option<usize> {
+    let mut at = 2;
+    loop {
+        at += match sql.get(at..)? {
+            [b'\\', ..] | [b'\'', b'\'', ..] => 2,
+            [b'\'', ..] => return Some(at + 1),
+            _ => 1,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use Command::{Begin, Commit, Empty, Other, Refused, Rollback, Savepoint, SetTransaction};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn every_spelling_of_a_command_is_recognized() {
+        let modes = |isolation, is_read_only| Modes {
+            isolation,
+            is_read_only,
+        };
+        for (text, command) in [
+            (" ; -- ping", Empty),
+            ("begin work;", Begin(modes(0, false))),
+            (
+                "START TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY, NOT DEFERRABLE",
+                Begin(modes(1, true)),
+            ),
+            (
+                "BEGIN TRANSACTION READ WRITE ISOLATION LEVEL SERIALIZABLE",
+                Begin(modes(2, false)),
+            ),
+            (
+                "SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED",
+                SetTransaction(modes(0, false)),
+            ),
+            ("/* a /* nested */ comment */ Commit", Commit),
+            ("-- a comment\rEND\x0btransaction AND NO CHAIN", Commit),
+            ("abort", Rollback),
+            (
+                "SET LOCAL search_path = a",
+                Other("SET LOCAL search_path = a".into()),
+            ),
+            (
+                "ROLLBACK WORK TO _sqlx_savepoint_2",
+                Savepoint("ROLLBACK WORK TO _lent_savepoint_2".into()),
+            ),
+        ] {
+            assert_eq!(commands(text), [command], "{text}");
+        }
+        for text in [
+            "COMMIT AND CHAIN",
+            "PREPARE TRANSACTION 'a'",
+            "ROLLBACK PREPARED 'a'",
+            "copy t to stdout",
+            "set session search_path to a",
+            "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY",
+            "SET default_transaction_isolation = serializable",
+            "RESET ALL",
+        ] {
+            assert!(matches!(commands(text)[..], [Refused(_)]), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_commit_is_found_after_a_statement_but_not_inside_one() {
+        for sql in [
+            "SELECT '; COMMIT', 'it''s; COMMIT', '\\'",
+            "SELECT E'\\'; COMMIT', e'''\\'; COMMIT;\\\\'",
+            "SELECT 1 AS \"; COMMIT;\", date'\\', $1, a$b$",
+            "DO $$ BEGIN NULL; END; $$",
+            "DO $é$ BEGIN PERFORM $$; END; $é$",
+            "SELECT 1 /* ; COMMIT; /* ' */ ; END; */ -- ' ; COMMIT\n",
+        ] {
+            assert_eq!(commands(sql), [Other(sql.into())]);
+            let twice = format!("{sql};{sql};");
+            assert_eq!(commands(&twice), [Other(twice.clone())]);
+            assert_eq!(
+                commands(&format!("{sql};COMMIT")),
+                [Other(sql.into()), Commit]
+            );
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_tokens_of_any_text_add_up_to_it(text in r#"[-/*'"$\\;Ee1é \n]{0,12}"#) {
+            prop_assert_eq!(String::from_iter(tokens(&text)), text.as_str());
+            prop_assert!(!commands(&text).is_empty());
+        }
+    }
+}

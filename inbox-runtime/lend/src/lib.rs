@@ -1,0 +1,124 @@
+//! Lends an inbox handler's transaction to diesel-async, tokio-postgres, SeaORM 1 or another version of sqlx.
+//!
+//! [`lend`] gives your code a PostgreSQL URL. The statements of every connection to that URL run in the handler's
+//! transaction, so existing repositories take effect exactly once without a change.
+//!
+//! The crate needs PostgreSQL and Unix. [The guide] has a complete example, and says what a loan costs.
+//!
+//! [The guide]: https://docs.rs/inbox-runtime/0.1/inbox_runtime/guide/other_drivers/index.html
+
+// A request passes through these modules from top to bottom:
+//
+// - `socket` accepts connections, and reads and writes the protocol's messages.
+// - `connection` keeps the protocol's state, and answers whatever does not need the transaction.
+// - `command` recognizes the few statements that must not reach the server as they are.
+// - `loan` lets the connections take turns, and runs their transactions in a `savepoint`.
+// - `prepare` and `forward` run a statement through the handler's `Tx`, and pass its rows on.
+// - `failure` reports errors to the driver, and chooses the one that `lend` returns.
+
+#[cfg(not(unix))]
+compile_error!(
+    "inbox-lend needs Unix sockets, whose file permissions keep other users out of the transaction"
+);
+
+mod command;
+mod connection;
+mod failure;
+mod forward;
+mod loan;
+mod prepare;
+mod savepoint;
+mod socket;
+
+use inbox_core::{HandlerError, Tx};
+use sqlx::Postgres;
+
+use crate::loan::Loan;
+use crate::socket::Listener;
+
+/// Calls `work` with a database URL whose connections run their statements in `tx`.
+///
+/// Open a connection or a pool inside `work`, and drop it before `work` returns. The URL is valid for this call only.
+/// Statements run one at a time, with the role and the settings of the inbox's pool.
+///
+/// The connections are served by the task that calls this function, so `work` must not block. Call a synchronous driver
+/// with `spawn_blocking`.
+///
+/// The driver's `BEGIN` creates a savepoint. Its `COMMIT` releases that savepoint, and the changes become durable when
+/// the inbox commits. **A transaction that the driver does not commit is rolled back,** as on any connection. While one
+/// connection has a transaction open, the others wait.
+///
+/// Outside such a transaction, a failed statement aborts `tx`, so `work` must return its error.
+///
+/// The driver gets no notices, and no sizes or modifiers of types. Its requests to cancel a statement are ignored.
+///
+/// The URL leads to a Unix socket in a new folder, which only this user can enter. The folder is in `TMPDIR` if that
+/// is set, and otherwise in `/dev/shm` or `/tmp`. It is removed when the loan ends, unless the process is killed.
+///
+/// # Errors
+///
+/// Returns the error of `work`. If an error from the server caused it, the inbox treats it like that error from sqlx,
+/// so a conflict or an outage costs no attempt. Delays, rejections and your classifiers apply as usual.
+///
+/// Even if `work` returns `Ok`, this returns an error in these cases:
+///
+/// - The driver used `COPY`, `LISTEN`, a portal, values in text format, a multirange, two-phase commit or `AND CHAIN`.
+/// - It connected with options, a user or a database of its own, or changed the session's `search_path`.
+/// - It asked for a higher isolation level than the handler has.
+/// - A connection waited for five seconds while another was idle in a transaction.
+/// - The server reported a deadlock or a serialization failure, which only a new transaction can resolve.
+/// - The socket could not be created. This counts as an outage.
+///
+/// If the driver keeps reconnecting although the loan has failed, `work` is dropped.
+///
+/// An error does not undo the earlier statements of `work`. Return it from the handler, or lend a
+/// [savepoint](Tx::savepoint) and roll that back.
+///
+/// # Cancel safety
+///
+/// If the future is dropped, the connections are closed, and a transaction that the driver has open is rolled back.
+/// Other statements keep their effect on `tx`. If the drop interrupts a statement that then fails, or the driver's
+/// `COMMIT` or `ROLLBACK`, the inbox rolls `tx` back and counts a failed attempt.
+///
+/// # Examples
+///
+/// ```
+/// use inbox_core::{HandlerError, Tx, inbox_handler};
+/// use inbox_lend::lend;
+/// use sqlx::Postgres;
+/// # use sqlx as sqlx08;
+/// # #[derive(serde::Deserialize)] struct Order { cents: i64 }
+/// # mod repository {
+/// #     pub(super) async fn charge(_: &sqlx::PgPool, _: i64) -> sqlx::Result<()> { Ok(()) }
+/// # }
+///
+/// #[inbox_handler(consumer = "billing")]
+/// async fn charge(order: Order, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+///     lend(tx, async move |url| {
+///         let pool = sqlx08::PgPool::connect(&url).await?;
+///         Ok(repository::charge(&pool, order.cents).await?)
+///     })
+///     .await
+/// }
+/// ```
+pub async fn lend<T, Work>(
+    tx: &mut Tx<Postgres>,
+    work: impl FnOnce(String) -> Work,
+) -> Result<T, HandlerError>
+where
+    Work: Future<Output = Result<T, HandlerError>>,
+{
+    let listener = Listener::bind().map_err(failure::outage)?;
+    let (url, loan) = (listener.url(), Loan::new(tx));
+    let working = async {
+        let result = work(url).await;
+        loan.end();
+        Ok(result)
+    };
+    // Nothing is spawned, so nothing can use the transaction once this future is gone.
+    let (result, ()) = tokio::try_join!(working, loan.serve(listener))?;
+    match result {
+        Ok(value) => loan.failure().map_or(Ok(value), Err),
+        Err(error) => Err(loan.explain(error).await),
+    }
+}

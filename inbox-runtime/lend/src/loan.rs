@@ -1,0 +1,314 @@
+//! Shares the handler's transaction between the driver's connections.
+//!
+//! A connection holds the transaction for one request, or from its BEGIN to its COMMIT. The others wait meanwhile,
+//! because its rollback would also undo their statements.
+
+use std::pin::pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use inbox_core::{HandlerError, Tx};
+use pgwire::messages::response::TransactionStatus;
+use sqlx::{Connection as _, Postgres, SqlStr};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::command::Modes;
+use crate::connection::{Connection, Forward, Request};
+use crate::failure::{Failure, Failures, IDLE_LIMIT, outage};
+use crate::forward;
+use crate::prepare::Prepared;
+use crate::savepoint::{roll_back, set_modes};
+use crate::socket::Listener;
+
+/// How long the connections get to close after the loan has ended. Drivers close a dropped connection in a background
+/// task, and log an error if the socket is gone first.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// How many connections may close after the loan has failed for good. A pool whose setup fails hides the error, and
+/// would reconnect until the handler's timeout.
+const MAX_RECONNECTS: u32 = 5;
+
+pub(crate) struct Loan<'t> {
+    tx: tokio::sync::Mutex<&'t mut Tx<Postgres>>,
+    server_version: u32,
+    /// Since when the connection that holds the transaction has been waiting for its driver.
+    idle_since: Mutex<Option<Instant>>,
+    failures: Mutex<Failures>,
+    /// The statements that the driver has prepared, but not run.
+    unused: Mutex<Vec<SqlStr>>,
+    ended: CancellationToken,
+}
+
+impl<'t> Loan<'t> {
+    pub(crate) fn new(tx: &'t mut Tx<Postgres>) -> Self {
+        Self {
+            server_version: tx.server_version_num().unwrap_or_default(),
+            tx: tokio::sync::Mutex::new(tx),
+            idle_since: Mutex::default(),
+            failures: Mutex::default(),
+            unused: Mutex::default(),
+            ended: CancellationToken::new(),
+        }
+    }
+
+    /// Starts no more statements. One that is running is finished, so that its error cannot reach a later one.
+    pub(crate) fn end(&self) {
+        self.ended.cancel();
+    }
+
+    /// Returns the loan's own failure, which the work may have ignored.
+    pub(crate) fn failure(&self) -> Option<HandlerError> {
+        lock(&self.failures).own()
+    }
+
+    /// Adds the cause to the work's error.
+    pub(crate) fn explain(&self, error: HandlerError) -> BoxFuture<'_, HandlerError> {
+        Box::pin(async move {
+            if let Some(own) = self.failure() {
+                return own;
+            }
+            if let Some(cause) = lock(&self.failures).cause_of(&error) {
+                return cause.into_error(Some(error));
+            }
+            // The driver may have failed on a stale description, such as that of a type that was dropped.
+            if !lock(&self.unused).is_empty() {
+                let _ = self.tx.lock().await.clear_cached_statements().await;
+            }
+            error
+        })
+    }
+
+    /// Serves connections until the loan has [ended](Self::end) and they are closed. After an error, drop the work.
+    // Boxed so that it is compiled here, and not again in each application.
+    pub(crate) fn serve(&self, listener: Listener) -> BoxFuture<'_, Result<(), HandlerError>> {
+        Box::pin(async move {
+            let mut connections = FuturesUnordered::new();
+            let (mut ended, mut reconnects) = (pin!(self.ended.cancelled()), 0);
+            loop {
+                tokio::select! {
+                    biased;
+                    () = &mut ended => break,
+                    Some(()) = connections.next() => {
+                        if let Some(error) = lock(&self.failures).fatal() {
+                            reconnects += 1;
+                            if reconnects == MAX_RECONNECTS {
+                                return Err(error);
+                            }
+                        }
+                    }
+                    wire = listener.accept() => {
+                        let conn = Connection::new(wire.map_err(outage)?, self.server_version);
+                        connections.push(self.serve_one(conn));
+                    }
+                }
+            }
+            drop(listener);
+            while connections.next().await.is_some() {}
+            Ok(())
+        })
+    }
+
+    async fn serve_one(&self, mut conn: Connection) {
+        while let Some(request) = self.next(&mut conn).await {
+            let result = self.outside_transaction(&mut conn, request).await;
+            self.report(&mut conn, result);
+        }
+        let _ = timeout(CLOSE_TIMEOUT, wait_for_close(conn)).await;
+    }
+
+    /// Returns the next request, or `None` once the driver has left or the loan has ended.
+    async fn next(&self, conn: &mut Connection) -> Option<Request> {
+        loop {
+            let next = tokio::select! {
+                biased;
+                () = self.ended.cancelled() => None,
+                next = conn.next() => next,
+            };
+            match next? {
+                Ok(request) => return Some(request),
+                Err(failure) => self.report(conn, Err(failure)),
+            }
+        }
+    }
+
+    async fn wait_for_turn(
+        &self,
+    ) -> Result<tokio::sync::MutexGuard<'_, &'t mut Tx<Postgres>>, Failure> {
+        let deadlock = async {
+            let mut since = Instant::now();
+            loop {
+                sleep_until(since + IDLE_LIMIT).await;
+                since = match *lock(&self.idle_since) {
+                    Some(idle_since) if idle_since <= since => return,
+                    Some(idle_since) => idle_since,
+                    None => Instant::now(),
+                };
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.ended.cancelled() => Err(Failure::Ended),
+            tx = self.tx.lock() => Ok(tx),
+            () = deadlock => Err(Failure::Deadlock),
+        }
+    }
+
+    async fn outside_transaction(
+        &self,
+        conn: &mut Connection,
+        request: Request,
+    ) -> Result<(), Failure> {
+        match request {
+            Request::Forward(request) => {
+                let mut tx = self.wait_for_turn().await?;
+                let result = self.forward(&mut tx, conn, request).await;
+                result
+                    .inspect_err(|failure| lock(&self.failures).record_outside_transaction(failure))
+            }
+            Request::Begin(modes) => {
+                let mut tx = self.wait_for_turn().await?;
+                // This ends a driver's loop of retries.
+                if let Some(failure) = self.failure() {
+                    return Err(Failure::refused(format_args!(
+                        "a new transaction after this failure: {failure}"
+                    )));
+                }
+                // Gets the server's usual error. After a failed savepoint, the handler could not roll back its own.
+                if lock(&self.failures).is_aborted {
+                    return Ok(forward::query(&mut tx, "SELECT".into(), &mut conn.wire).await?);
+                }
+                self.transaction(&mut tx, conn, modes).await
+            }
+            // The server would only warn.
+            Request::Commit | Request::Rollback | Request::SetTransaction(_) => {
+                conn.complete("SET");
+                Ok(())
+            }
+            // Rolling it back could undo the statements of other connections.
+            Request::Savepoint(_) => Err(Failure::refused(
+                "savepoints outside a transaction; send BEGIN first",
+            )),
+        }
+    }
+
+    /// Runs the driver's transaction in a savepoint, which is also rolled back if this future is dropped.
+    async fn transaction(
+        &self,
+        tx: &mut Tx<Postgres>,
+        conn: &mut Connection,
+        modes: Modes,
+    ) -> Result<(), Failure> {
+        let mut savepoint = tx.savepoint().await.map_err(Failure::Savepoint)?;
+        // The driver sends no ROLLBACK after a failed BEGIN.
+        if let Err(failure) = set_modes(&mut savepoint, modes).await {
+            roll_back(savepoint).await?;
+            return Err(failure);
+        }
+        conn.status = TransactionStatus::Transaction;
+        conn.complete("BEGIN");
+        let is_commit = loop {
+            *lock(&self.idle_since) = Some(Instant::now());
+            let request = self.next(conn).await;
+            *lock(&self.idle_since) = None;
+            let result = match request {
+                None => {
+                    lock(&self.failures).record_rollback();
+                    return roll_back(savepoint).await;
+                }
+                Some(Request::Rollback) => break false,
+                Some(Request::Commit) => break conn.status != TransactionStatus::Error,
+                Some(Request::Forward(request)) => {
+                    self.forward(&mut savepoint, conn, request).await
+                }
+                Some(Request::Savepoint(sql)) => {
+                    self.nested_savepoint(&mut savepoint, conn, sql).await
+                }
+                // The server only warns of a second BEGIN, and applies its modes.
+                Some(Request::Begin(modes) | Request::SetTransaction(modes)) => {
+                    set_modes(&mut savepoint, modes)
+                        .await
+                        .map(|()| conn.complete("SET"))
+                }
+            };
+            self.report(conn, result);
+        };
+        conn.status = TransactionStatus::Idle;
+        if is_commit {
+            savepoint.release().await.map_err(Failure::Savepoint)?;
+            conn.complete("COMMIT");
+        } else {
+            lock(&self.failures).record_rollback();
+            roll_back(savepoint).await?;
+            conn.complete("ROLLBACK");
+        }
+        Ok(())
+    }
+
+    async fn nested_savepoint(
+        &self,
+        tx: &mut Tx<Postgres>,
+        conn: &mut Connection,
+        sql: String,
+    ) -> Result<(), Failure> {
+        forward::query(tx, sql, &mut conn.wire).await?;
+        // In a failed transaction, only ROLLBACK TO succeeds.
+        if std::mem::replace(&mut conn.status, TransactionStatus::Transaction)
+            == TransactionStatus::Error
+        {
+            lock(&self.failures).record_rollback();
+        }
+        Ok(())
+    }
+
+    async fn forward(
+        &self,
+        tx: &mut Tx<Postgres>,
+        conn: &mut Connection,
+        request: Forward,
+    ) -> Result<(), Failure> {
+        match request {
+            Forward::Prepare(parse) => {
+                let prepared = Prepared::new(tx, parse.query, &parse.type_oids).await?;
+                lock(&self.unused).push(prepared.sql().clone());
+                conn.prepared(parse.name, prepared);
+                // A statement from the cache says nothing about the state of the transaction.
+                return Ok(());
+            }
+            Forward::Execute(prepared, values) => {
+                lock(&self.unused).retain(|sql| sql != prepared.sql());
+                forward::execute(tx, &prepared, values, &mut conn.wire).await?;
+            }
+            Forward::Query(sql) => forward::query(tx, sql, &mut conn.wire).await?,
+        }
+        lock(&self.failures).record_success();
+        Ok(())
+    }
+
+    fn report(&self, conn: &mut Connection, result: Result<(), Failure>) {
+        if let Err(failure) = result {
+            conn.fail(&failure);
+            lock(&self.failures).record(&failure);
+        }
+    }
+}
+
+/// Answers a connection whose loan has ended. The loan has already rolled back any transaction that it had open.
+async fn wait_for_close(mut conn: Connection) {
+    while let Some(request) = conn.next().await {
+        match request {
+            Ok(Request::Savepoint(_)) => conn.complete("ROLLBACK"),
+            Ok(Request::Rollback) => {
+                conn.status = TransactionStatus::Idle;
+                conn.complete("ROLLBACK");
+            }
+            _ => conn.fail(&Failure::Ended),
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

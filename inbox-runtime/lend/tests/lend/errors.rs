@@ -1,0 +1,167 @@
+//! A failure behind another driver's error has the same consequences as with sqlx.
+
+use std::process::Command;
+use std::time::Duration;
+
+use futures_util::TryFutureExt as _;
+use inbox_core::__internal::{Backend as _, ErrorClass, chain};
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, environment, order};
+use inbox_lend::lend;
+use inbox_runtime::handler::ErrorAction;
+use inbox_runtime::{HandlerError, Tx};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Executor as _, PgPool, Postgres};
+
+use crate::support::{Work, assert_dead_letters, connect, foreign, run, write};
+
+const CONFLICT: &str = "DO $$ BEGIN RAISE 'try again' USING ERRCODE = 'lock_not_available'; END $$";
+const VIOLATION: &str = "INSERT INTO accounts VALUES ('acc-1', 0)";
+
+fn class(error: &HandlerError) -> Option<ErrorClass> {
+    chain(error.inner()).find_map(Postgres::classify_source)
+}
+
+#[tokio::test]
+async fn a_conflict_or_a_lost_connection_costs_no_attempt() {
+    let work = Work::lent(async |url, message| {
+        let mut conn = connect(&url).await?;
+        write(&mut conn, &message.id).await?;
+        if message.number > 1 {
+            return Ok(());
+        }
+        match &*message.id {
+            "plain" => run(&mut conn, CONFLICT).await,
+            "disconnected" => {
+                run(
+                    &mut conn,
+                    "BEGIN; SELECT pg_terminate_backend(pg_backend_pid())",
+                )
+                .await
+            }
+            // A driver's own loop of retries cannot resolve these.
+            code @ ("deadlock_detected" | "serialization_failure") => loop {
+                run(&mut conn, "BEGIN").await?;
+                run(&mut conn, &CONFLICT.replace("lock_not_available", code))
+                    .await
+                    .unwrap_err();
+                run(&mut conn, "ROLLBACK").await?;
+            },
+            "hidden by a pool" => {
+                let setup = PgPoolOptions::new()
+                    .after_connect(|conn, _| Box::pin(conn.execute(CONFLICT).map_ok(drop)));
+                setup
+                    .acquire_timeout(Duration::from_hours(1))
+                    .connect(&url)
+                    .await
+                    .map(drop)
+                    .map_err(foreign)
+            }
+            "hidden" => {
+                drop(run(&mut conn, &format!("BEGIN; SAVEPOINT a; {CONFLICT}")).await);
+                run(&mut conn, "ROLLBACK TO a; ROLLBACK").await?;
+                Err("internal error".into())
+            }
+            "followed by another" => {
+                drop(run(&mut conn, CONFLICT).await);
+                run(&mut conn, "SELECT 1").await
+            }
+            _ => {
+                let failed = run(&mut conn, &format!("BEGIN; {CONFLICT}")).await;
+                run(&mut conn, "ROLLBACK; SELECT 1").await.and(failed)
+            }
+        }
+    });
+    let ids = [
+        "plain",
+        "disconnected",
+        "deadlock_detected",
+        "serialization_failure",
+        "hidden by a pool",
+        "hidden",
+        "followed by another",
+        "returned later",
+    ];
+    let sandbox = work.on(&ids).await;
+    assert_dead_letters(&sandbox, &[]).await;
+    assert_eq!(sandbox.ledger().await, ids);
+}
+
+#[tokio::test]
+async fn an_error_that_the_work_has_recovered_from_is_not_the_cause() {
+    let sandbox = Postgres::fresh(1).await;
+    for (failing, then, expected) in [
+        (VIOLATION, "", Some(ErrorClass::Statement)),
+        (&format!("BEGIN; {VIOLATION}"), "ROLLBACK", None),
+        (
+            &format!("BEGIN; SAVEPOINT a; {VIOLATION}"),
+            "ROLLBACK TO a; COMMIT",
+            None,
+        ),
+        (&format!("BEGIN; {CONFLICT}"), "ROLLBACK; SELECT 1", None),
+    ] {
+        let mut tx = Tx::for_test(&sandbox.pool).await.unwrap();
+        let loan = lend(&mut tx, async |url| {
+            let mut conn = connect(&url).await?;
+            run(&mut conn, failing).await.unwrap_err();
+            run(&mut conn, then).await?;
+            Err::<(), _>("out of stock".into())
+        });
+        let error = loan.await.unwrap_err();
+        assert_eq!(class(&error), expected, "{failing}; {then}");
+        assert_eq!(
+            error.to_string().contains("duplicate key"),
+            expected.is_some(),
+            "{error}"
+        );
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the account exists")]
+struct Exists;
+
+#[tokio::test]
+async fn rejections_and_classifiers_apply_to_an_error_with_a_cause() {
+    let work = Work::lent(async |url, message| {
+        let failed = run(&mut connect(&url).await?, VIOLATION).await;
+        failed.map_err(|_| match &*message.id {
+            "rejected" => HandlerError::reject("never"),
+            _ => Exists.into(),
+        })
+    });
+    let sandbox = Postgres::fresh(10).await;
+    let running = work
+        .register(sandbox.inbox())
+        .classify(|_: &Exists| ErrorAction::Reject)
+        .start()
+        .await;
+    sandbox.deliver(order("rejected")).await;
+    sandbox.deliver(order("classified")).await;
+    running.stop().await;
+    assert_eq!(sandbox.dead_letters().await, ["rejected"; 2]);
+}
+
+#[tokio::test]
+async fn a_socket_that_cannot_be_created_is_an_outage() {
+    const MISSING: &str = "/missing/folder";
+    // A test cannot change its own environment safely.
+    if std::env::temp_dir().as_os_str() != MISSING {
+        let mut this_test = Command::new(std::env::current_exe().unwrap());
+        let output = this_test
+            .arg("a_socket_that_cannot_be_created")
+            .env("TMPDIR", MISSING)
+            .output()
+            .unwrap();
+        let output = String::from_utf8_lossy(&output.stdout);
+        return assert!(output.contains("1 passed"), "{output}");
+    }
+    let pool = PgPool::connect(&environment("POSTGRES_URL")).await.unwrap();
+    let error = lend(&mut Tx::for_test(&pool).await.unwrap(), async |_| Ok(()))
+        .await
+        .unwrap_err();
+    assert_eq!(class(&error), Some(ErrorClass::Outage));
+    assert!(
+        error.to_string().contains(MISSING) && error.to_string().contains("TMPDIR"),
+        "{error}"
+    );
+}

@@ -1,0 +1,79 @@
+//! The test kit checks the statements of a loan.
+
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt as _;
+use inbox_guarantees::{Sandbox, TestDatabase as _, order};
+use inbox_lend::lend;
+use inbox_runtime::testing::TestInbox;
+use sqlx::{PgPool, Postgres};
+
+use crate::support::{Work, connect, run, write};
+
+/// Returns the notes of the checks, or the text of their panic.
+async fn check(sandbox: &Sandbox<Postgres>, work: Work) -> Result<Vec<String>, String> {
+    let broker = sandbox.broker.clone();
+    let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
+        work.register(inbox.source("orders", broker.queue("orders")))
+    })
+    .await;
+    let rows = || sqlx::query_scalar("SELECT count(*) FROM ledger").fetch_one(&sandbox.pool);
+    let mut checks = inbox.checks(|n| order(&format!("m-{n}")), rows);
+    let checked = AssertUnwindSafe(checks.all()).catch_unwind().await;
+    checked.map_err(|panic| *panic.downcast().unwrap())
+}
+
+#[tokio::test]
+async fn a_correct_handler_passes_and_its_transactions_are_reported_as_unchecked() {
+    let work = Work::lent(async |url, message| {
+        let pool = PgPool::connect(&url).await?;
+        write(&pool, &message.id).await?;
+        let mut conn = pool.acquire().await?;
+        drop(run(&mut *conn, "BEGIN; SELECT 1/0").await);
+        run(&mut *conn, "ROLLBACK").await
+    });
+    let notes = check(&Postgres::fresh(10).await, work).await.unwrap();
+    assert!(
+        matches!(&notes[..], [note] if note.contains("statements in savepoints")),
+        "{notes:?}"
+    );
+}
+
+#[tokio::test]
+async fn an_ignored_error_is_found() {
+    let work = Work::lent(async |url, message| {
+        let mut conn = connect(&url).await?;
+        drop(run(&mut conn, "UPDATE accounts SET balance = 1").await);
+        write(&mut conn, &message.id).await
+    });
+    let panic = check(&Postgres::fresh(10).await, work).await.unwrap_err();
+    assert!(
+        panic.contains("this statement failed: UPDATE accounts"),
+        "{panic}"
+    );
+}
+
+#[tokio::test]
+async fn a_write_to_the_applications_own_url_is_found() {
+    let sandbox = Postgres::fresh(10).await;
+    let own = sandbox.url.clone();
+    let work = Work::new(move |tx, message| {
+        let own = own.clone();
+        Box::pin(lend(tx, async move |_| {
+            write(&mut connect(&own).await?, &message.id).await
+        }))
+    });
+    let panic = check(&sandbox, work).await.unwrap_err();
+    assert!(panic.contains("whose process crashed"), "{panic}");
+}
+
+#[tokio::test]
+async fn a_setting_that_outlives_its_connection_is_found() {
+    let work = Work::lent(async |url, message| {
+        let mut conn = connect(&url).await?;
+        run(&mut conn, "SET app.tenant = 'acme'").await?;
+        write(&mut conn, &message.id).await
+    });
+    let panic = check(&Postgres::fresh(10).await, work).await.unwrap_err();
+    assert!(panic.contains("app.tenant"), "{panic}");
+}
