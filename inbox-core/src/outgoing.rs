@@ -453,7 +453,7 @@ impl Cause {
 }
 
 /// Sets the creation time unless the message has one.
-pub(crate) fn default_created_at(headers: &mut Headers, time: SystemTime) {
+pub fn default_created_at(headers: &mut Headers, time: SystemTime) {
     if let (None, Ok(time)) = (headers.get(CREATED_AT), rfc_3339(time)) {
         headers.push(CREATED_AT, time);
     }

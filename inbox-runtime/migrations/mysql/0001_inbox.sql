@@ -162,6 +162,7 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 -- A row with `is_local` is not for the broker. The relay moves it to the messages table, so it is never `sent`.
+-- A row without `headers` was written with plain SQL. Only such a row has a `message_type`.
 CREATE TABLE IF NOT EXISTS inbox_outbox (
     id               BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     message_id       VARBINARY(255) NOT NULL,
@@ -170,10 +171,11 @@ CREATE TABLE IF NOT EXISTS inbox_outbox (
     destination      TEXT NOT NULL,
     is_local         INT NOT NULL DEFAULT 0,
     ordering_key     VARBINARY(255),
-    headers          LONGTEXT NOT NULL,
+    message_type     TEXT,
+    headers          LONGTEXT,
     payload          LONGBLOB NOT NULL,
     created_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-    status           VARCHAR(16) NOT NULL,
+    status           VARCHAR(16) NOT NULL DEFAULT 'pending',
     blocked_key      VARBINARY(255),
     next_attempt_at  DATETIME(6),
     attempts         INT NOT NULL DEFAULT 0,

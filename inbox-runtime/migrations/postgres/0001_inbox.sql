@@ -189,6 +189,7 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 -- A row with `is_local` is not for the broker. The relay moves it to the messages table, so it is never `sent`.
+-- A row without `headers` was written with plain SQL. Only such a row has a `message_type`.
 CREATE TABLE inbox_outbox (
     id               bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     message_id       text COLLATE "C" NOT NULL,
@@ -197,10 +198,11 @@ CREATE TABLE inbox_outbox (
     destination      text NOT NULL,
     is_local         integer NOT NULL DEFAULT 0,
     ordering_key     text COLLATE "C",
-    headers          text NOT NULL,
+    message_type     text,
+    headers          text,
     payload          bytea NOT NULL,
     created_at       timestamptz NOT NULL DEFAULT statement_timestamp(),
-    status           text COLLATE "C" NOT NULL,
+    status           text COLLATE "C" NOT NULL DEFAULT 'pending',
     blocked_key      text COLLATE "C",
     next_attempt_at  timestamptz,
     attempts         integer NOT NULL DEFAULT 0,

@@ -164,6 +164,8 @@ CREATE INDEX IF NOT EXISTS inbox_audit_started_at ON inbox_audit (started_at);
 -- `tenant` is also part of `ordering_key` and `blocked_key`, but not of `message_id`.
 -- `caused_by` is the id and tenant of the handled message. Only operators search it, so it has no index.
 -- A row with `is_local` is not for the broker. The relay moves it to the messages table, so it is never `sent`.
+-- A row without `headers` was written with plain SQL. Only such a row has a `message_type`.
+-- A BLOB never equals the same text, so neither the relay nor an operator would find its row again.
 CREATE TABLE inbox_outbox (
     id               INTEGER PRIMARY KEY AUTOINCREMENT,
     message_id       TEXT NOT NULL,
@@ -172,10 +174,11 @@ CREATE TABLE inbox_outbox (
     destination      TEXT NOT NULL,
     is_local         INTEGER NOT NULL DEFAULT 0,
     ordering_key     TEXT,
-    headers          TEXT NOT NULL,
+    message_type     TEXT,
+    headers          TEXT,
     payload          BLOB NOT NULL,
     created_at       TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
-    status           TEXT NOT NULL,
+    status           TEXT NOT NULL DEFAULT 'pending',
     blocked_key      TEXT,
     next_attempt_at  TEXT,
     attempts         INTEGER NOT NULL DEFAULT 0,
@@ -183,7 +186,8 @@ CREATE TABLE inbox_outbox (
     unroutable_since TEXT,
     first_sent_at    TEXT,
     resent_at        TEXT,
-    sent_at          TEXT
+    sent_at          TEXT,
+    CONSTRAINT bind_text_not_bytes CHECK ('blob' NOT IN (typeof(message_id), typeof(destination), typeof(ordering_key)))
 );
 CREATE INDEX inbox_outbox_unsent ON inbox_outbox (status, id) WHERE status <> 'sent';
 CREATE INDEX inbox_outbox_blocked ON inbox_outbox (blocked_key, id) WHERE blocked_key IS NOT NULL;

@@ -9,7 +9,8 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     TIMESTAMPDIFF(MICROSECOND, unroutable_since, UTC_TIMESTAMP(6)) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
+        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+    TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros
 FROM {outbox} AS taken
 WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent' {except}
 ORDER BY status, id LIMIT {limit};
@@ -20,7 +21,8 @@ ORDER BY status, id LIMIT {limit};
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     TIMESTAMPDIFF(MICROSECOND, unroutable_since, UTC_TIMESTAMP(6)) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
-    1 AS is_ready, tenant, is_local, caused_by
+    1 AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+    TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros
 FROM {outbox} AS taken
 WHERE next_attempt_at <= UTC_TIMESTAMP(6) AND {since} {except}
 ORDER BY next_attempt_at LIMIT {limit};
@@ -32,7 +34,8 @@ SELECT * FROM (
         TIMESTAMPDIFF(MICROSECOND, unroutable_since, UTC_TIMESTAMP(6)) AS unroutable_for,
         length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= UTC_TIMESTAMP(6))
-            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
+            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+        TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros
     FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;

@@ -13,7 +13,8 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, blocked_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
+        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+    (extract(epoch FROM created_at) * 1000000)::bigint AS created_at_micros
 FROM {outbox} AS taken
 WHERE (status, id) >= ('pending', $1) AND status <= 'pending' AND status <> 'sent' {except}
 ORDER BY status, id LIMIT {limit};
@@ -24,7 +25,8 @@ ORDER BY status, id LIMIT {limit};
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
     length(payload) AS bytes, blocked_key,
-    1 AS is_ready, tenant, is_local, caused_by
+    1 AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+    (extract(epoch FROM created_at) * 1000000)::bigint AS created_at_micros
 FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
 ORDER BY next_attempt_at LIMIT {limit};
@@ -36,7 +38,8 @@ SELECT * FROM (
         (extract(epoch FROM statement_timestamp() - unroutable_since) * 1000000)::bigint AS unroutable_for,
         length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= statement_timestamp())
-            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
+            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+        (extract(epoch FROM created_at) * 1000000)::bigint AS created_at_micros
     FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;

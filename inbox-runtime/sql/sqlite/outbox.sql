@@ -9,7 +9,8 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
     CASE WHEN (SELECT 1 FROM {outbox} AS blocked WHERE blocked.blocked_key = taken.ordering_key LIMIT 1) IS NULL
-        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
+        THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+    CAST(round(unixepoch(created_at, 'auto', 'subsec') * 1e3) AS INTEGER) * 1000 AS created_at_micros
 FROM {outbox} AS taken
 WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent' {except}
 ORDER BY status, id LIMIT {limit};
@@ -19,7 +20,8 @@ ORDER BY status, id LIMIT {limit};
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
-    1 AS is_ready, tenant, is_local, caused_by
+    1 AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+    CAST(round(unixepoch(created_at, 'auto', 'subsec') * 1e3) AS INTEGER) * 1000 AS created_at_micros
 FROM {outbox} AS taken
 WHERE next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE {except}
@@ -33,7 +35,8 @@ SELECT * FROM (
         length(payload) AS bytes, blocked_key,
         CASE WHEN status = 'waiting' AND (next_attempt_at IS NULL OR next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
                 AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE)
-            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by
+            THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by, message_id, message_type,
+        CAST(round(unixepoch(created_at, 'auto', 'subsec') * 1e3) AS INTEGER) * 1000 AS created_at_micros
     FROM {outbox} WHERE blocked_key = {key}
     ORDER BY id LIMIT {limit}
 ) AS blocked;

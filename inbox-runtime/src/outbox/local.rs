@@ -139,7 +139,7 @@ impl<'a> Outcomes<'a> {
 
 impl<'a> Local<'a> {
     fn new(outgoing: &'a OutboxMessage, subscribers: &'a Subscribers) -> Result<Self, BoxError> {
-        let envelope = outgoing.envelope.as_ref().map_err(ToString::to_string)?;
+        let envelope = outgoing.envelope.as_ref().map_err(String::clone)?;
         let mut id = MessageId::new(envelope.id.as_deref().unwrap_or_default())?;
         if let Some(tenant) = &outgoing.tenant {
             id = id.with_tenant(&Tenant::new(tenant)?)?;

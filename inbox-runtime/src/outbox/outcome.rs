@@ -25,8 +25,9 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
     if matches!(error, PublishError::Invalid { .. })
         || (is_unroutable && message.unroutable_for >= policy.unroutable_for)
     {
-        let blocks_key =
-            policy.after_dead_letter == AfterDeadLetter::Block && message.resend.is_none();
+        let blocks_key = policy.after_dead_letter == AfterDeadLetter::Block
+            && message.resend.is_none()
+            && message.key.is_some();
         return PublishOutcome::Dead {
             failure,
             blocks_key,
@@ -73,7 +74,7 @@ pub(super) fn report<Db: InboxDatabase>(
                 outbox_id = message.row,
                 message_id,
                 failure = failure.as_str(),
-                blocks_key = *blocks_key && message.key.is_some(),
+                blocks_key,
                 "an outbox message was dead-lettered; retry or discard it"
             ),
             (Err(error), _) => retried.push(error),

@@ -117,6 +117,14 @@ impl Sender {
                 };
                 if first.is_local || !self.has_publisher() {
                     // It is left to a round that loads it, or to another relay.
+                } else if let Err(reason) = first.envelope.clone() {
+                    // It must not be postponed, because its key may be unable to block.
+                    let destination = first.destination.clone();
+                    let invalid = PublishError::Invalid {
+                        destination,
+                        reason,
+                    };
+                    sent.tried.push((first, Err(invalid)));
                 } else if self.is_late(&first.destination) && !first.is_new {
                     sent.postponed.push((first.row, ROUND_TIMEOUT));
                 } else if self.is_late(&first.destination) || !first.is_loaded || !may_start {
@@ -290,7 +298,7 @@ fn queues(messages: Vec<OutboxMessage>) -> Vec<VecDeque<OutboxMessage>> {
     queues
 }
 
-/// Returns a result for every message, even if the publisher panics or hangs.
+/// Returns a result for every message, even if the publisher panics or hangs. None of them may be malformed.
 async fn call(
     publisher: Arc<dyn Publisher>,
     traces: Traces,
@@ -320,19 +328,10 @@ async fn call(
         source: format!("the publisher panicked, or did not return within {CALL_TIMEOUT:?}").into(),
     };
     Vec::from_iter(messages.into_iter().map(|message| {
-        let result = match &message.envelope {
-            Ok(_) => {
-                let result = results.next().unwrap_or_else(|| Err(no_result()));
-                if let Some(span) = spans.next() {
-                    record_error(&span, result.as_ref().err().map(error_type));
-                }
-                result
-            }
-            Err(error) => Err(PublishError::Invalid {
-                destination: destination.clone(),
-                reason: error.to_string(),
-            }),
-        };
+        let result = results.next().unwrap_or_else(|| Err(no_result()));
+        if let Some(span) = spans.next() {
+            record_error(&span, result.as_ref().err().map(error_type));
+        }
         (message, result)
     }))
 }

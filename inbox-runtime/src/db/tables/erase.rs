@@ -13,7 +13,8 @@ use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
 
 /// The condition that a stored message, dead letter or outbox row was not erased. The `sql` folder repeats it.
-pub(in crate::db) const HAS_PAYLOAD: &str = "headers <> 'erased'";
+/// Only an outbox row can lack headers.
+pub(in crate::db) const HAS_PAYLOAD: &str = "COALESCE(headers, '') <> 'erased'";
 
 /// A table that holds data from messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -250,7 +250,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
                 published.push(Published {
                     destination: message.destination,
                     is_local: message.is_local,
-                    envelope: or_panic(message.envelope),
+                    envelope: or_panic(message.envelope.map_err(sqlx::Error::Protocol)),
                 });
             }
         }

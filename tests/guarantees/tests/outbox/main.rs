@@ -17,6 +17,7 @@ mod ids;
 mod local;
 #[cfg(feature = "servers")]
 mod permanent_failures;
+mod plain;
 mod publishing;
 #[cfg(feature = "servers")]
 mod record;

@@ -21,6 +21,7 @@
 
 #[cfg(feature = "admin")]
 mod operator;
+mod plain;
 mod record;
 mod resend;
 mod rows;

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use inbox_core::__internal::InvalidDocument;
 use inbox_core::Envelope;
 
+use super::plain;
 use super::record::unsent;
 use super::rows::{OutboxRows, OutboxState};
 use crate::db::driver::dialect::{Dialect, as_micros, has_id};
@@ -97,12 +98,19 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     /// Returns the message in a row.
     pub(crate) async fn message(&mut self, id: i64) -> sqlx::Result<Option<Envelope>> {
-        let select = format!("SELECT headers, payload FROM {} WHERE id = $1", self.table);
+        let select = format!(
+            "SELECT headers, payload, message_id, ordering_key, message_type, {} FROM {} WHERE id = $1",
+            as_micros::<Db>("created_at"),
+            self.table
+        );
         let select = Query::<Db>::new(select).integer(id).uncached();
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(None);
         };
-        let envelope = Envelope::from_document(&row.text("headers")?, row.bytes("payload")?);
+        let Some(document) = row.optional_text("headers")? else {
+            return plain::envelope(&row, row.bytes("payload")?).map(Some);
+        };
+        let envelope = Envelope::from_document(&document, row.bytes("payload")?);
         let corrupt = |error: InvalidDocument| sqlx::Error::Decode(error.into());
         envelope.map(Some).map_err(corrupt)
     }

@@ -6,10 +6,11 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use inbox_core::__internal::{InvalidDocument, deduplication_id};
+use inbox_core::__internal::deduplication_id;
 use inbox_core::Envelope;
 use inbox_core::outbox::TENANT_ID;
 
+use super::plain;
 use super::rows::{OutboxRows, OutboxState};
 use super::status::OutboxPosition;
 use crate::db::driver::dialect::{Dialect, age, as_micros, has_id, list};
@@ -47,8 +48,8 @@ pub(crate) struct OutboxMessage {
     pub(crate) caused_by: Option<String>,
     /// The ordering key, joined with the tenant.
     pub(crate) key: Option<String>,
-    /// The message, or an error if its stored headers were corrupted.
-    pub(crate) envelope: Result<Envelope, InvalidDocument>,
+    /// The message, or the reason why its row is malformed.
+    pub(crate) envelope: Result<Envelope, String>,
     /// Whether the row was `pending`, rather than scheduled or waiting.
     pub(crate) is_new: bool,
     /// The row's `resent_at` in microseconds, if an operator has asked to send it again.
@@ -84,7 +85,7 @@ impl OutboxMessage {
         }
     }
 
-    /// Returns the envelope to publish, or `None` if its stored headers were corrupted.
+    /// Returns the envelope to publish, or `None` if its row is malformed.
     pub(crate) fn to_published(&self) -> Option<Envelope> {
         let mut envelope = self.envelope.as_ref().ok()?.clone();
         envelope.deduplication_id = deduplication_id(
@@ -98,14 +99,25 @@ impl OutboxMessage {
 
     /// Reads a row of one of the `take_` statements.
     fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        let (mut key, payload) = (row.optional_text(2)?, row.bytes(4)?);
+        let envelope = if let Some(document) = row.optional_text(3)? {
+            Envelope::from_document(&document, payload).map_err(|error| error.to_string())
+        } else if let Some(problem) = plain::problem(row)? {
+            if !plain::can_block(row)? {
+                key = None;
+            }
+            Err(problem)
+        } else {
+            Ok(plain::envelope(row, payload)?)
+        };
         Ok(Self {
             row: row.integer(0)?,
             destination: row.text(1)?,
             is_local: row.flag(11)?,
             tenant: row.optional_text(10)?,
             caused_by: row.optional_text(12)?,
-            key: row.optional_text(2)?,
-            envelope: Envelope::from_document(&row.text(3)?, row.bytes(4)?),
+            key,
+            envelope,
             is_new: false,
             resend: None,
             is_loaded: true,
@@ -234,9 +246,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let start = format!("AND id >= {} {}", from.row, except(&from.skipped));
         let select = Query::<Db>::new(format!(
             "SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {SMALL} THEN payload END, \
-             attempts, {}, length(payload), blocked_key, 1 AS is_ready, tenant, is_local, caused_by, {} \
-             FROM {} WHERE {} LIMIT {RESENT_ROWS}",
+             attempts, {}, length(payload), blocked_key, 1 AS is_ready, tenant, is_local, caused_by, message_id, \
+             message_type, {}, {} FROM {} WHERE {} LIMIT {RESENT_ROWS}",
             age::<Db>("unroutable_since"),
+            as_micros::<Db>("created_at"),
             as_micros::<Db>("resent_at"),
             self.table,
             OutboxState::Resending.oldest_first(&start),

@@ -27,7 +27,7 @@ use sha2::{Digest as _, Sha256};
 use self::service::{Api, Handlers, Release, messages, queue};
 
 /// Everything that the new release must do, once each. The ids and the key were computed without the library.
-const LEDGER: [&str; 21] = [
+const LEDGER: [&str; 22] = [
     "billing delayed-1",                         // parked
     "billing eu/rejected-1 of acme",             // a dead letter with a scope and a tenant
     "billing unknown-1",                         // a dead letter without a consumer
@@ -47,6 +47,7 @@ const LEDGER: [&str; 21] = [
     "sent behind-1",                             // behind a dead letter in the outbox
     "sent invalid-1",                            // a dead letter in the outbox
     "sent unroutable-1",                         // in the outbox, and waiting for a retry
+    "sent plain-1",                              // in the outbox, written with plain SQL
     "sent published-1",                          // in the outbox, with a delay
     "shipping with the Old label and the key 30ed5ed9e3bbd50d2a34cdb9d712e13fb073bac327ed972f77cf4f6dbb1203af",
 ];
@@ -151,7 +152,7 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
     assert_eq!(envelope, service::with_every_property("delayed-1"));
 
     for (state, count) in [
-        (OutboxState::Pending, 2),
+        (OutboxState::Pending, 3),
         (OutboxState::Scheduled, 1),
         (OutboxState::Waiting, 2),
         (OutboxState::Dead, 1),

@@ -103,6 +103,9 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     let scheduled = tx.publish_bytes("charges", payload).id("published-1");
     scheduled.delay(Duration::from_secs(1)).await.unwrap();
     tx.commit().await.unwrap();
+    let plain = r#"INSERT INTO inbox_outbox (message_id, destination, ordering_key, message_type, payload)
+        VALUES ('plain-1', 'charges', 'f', 'Charged', '{"account":"acc-1","amount":100}')"#;
+    sandbox.run(plain).await;
 
     let with_id = |id| Filter::new().all_consumers().message_ids([id]);
     let (letters, stored) = (admin.dead_letters(), admin.messages());

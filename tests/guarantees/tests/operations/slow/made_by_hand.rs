@@ -11,15 +11,13 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
 
-use Change::{Edit, EditAll, Then};
+use Change::{Edit, Then};
 
 /// A difference from the published schema.
 #[derive(Debug, Clone, Copy)]
 enum Change {
     /// Replaces the first occurrence of a text in the published SQL.
     Edit(&'static str, &'static str),
-    /// Replaces every occurrence.
-    EditAll(&'static str, &'static str),
     /// Runs after the published SQL. `CLAIMS` stands for the claims table.
     Then(&'static str),
 }
@@ -48,8 +46,8 @@ const REFUSED_EVERYWHERE: &[Case] = &[
     (&[Then("CREATE UNIQUE INDEX k ON inbox_messages (message_id)")], "\"k\" that is on (message_id)"),
     (&[Edit("payload_hash", "tenant INT NOT NULL, payload_hash")], "column tenant"),
     (&[Edit(", correlation_id", " NOT NULL, correlation_id")], "message_type that is NOT NULL"),
-    (&[EditAll("DEFAULT 'pending'", "DEFAULT 'done'")], "the default 'pending'"),
-    (&[EditAll("DEFAULT 'pending'", "")], "status without a default"),
+    (&[Edit("DEFAULT 'pending'", "DEFAULT 'done'")], "the default 'pending'"),
+    (&[Edit("DEFAULT 'pending'", "")], "status without a default"),
     (&[Then("ALTER TABLE CLAIMS RENAME TO other; CREATE VIEW CLAIMS AS SELECT * FROM other")], "view"),
     (&[Edit("UNIQUE (message_id, consumer_name)",
         "booking BIGINT, UNIQUE (message_id, consumer_name), FOREIGN KEY (booking) REFERENCES ledger (id) ON DELETE CASCADE")],
@@ -188,7 +186,6 @@ async fn make_tables<Db: ByHand>(sandbox: &Sandbox<Db>, changes: &[Change]) {
                 assert!(sql.contains(from), "no {from:?} in {sql}");
                 sql = sql.replacen(from, to, 1);
             }
-            EditAll(from, to) => sql = sql.replace(from, to),
             Then(more) => sql += &format!("{more};"),
         }
     }
