@@ -6,6 +6,7 @@
 mod brokers;
 mod database;
 mod document;
+mod drivers;
 mod framework;
 mod growth;
 mod handlers;
@@ -57,6 +58,7 @@ async fn bench() -> Result<()> {
         memory::backlog(&database),
         brokers::part(&database, &options),
         queues::part(&database, &options),
+        drivers::part(&database, &options),
     ];
     let names = Vec::from_iter(parts.iter().flat_map(Part::names));
     if let Some(unknown) = options
@@ -88,7 +90,7 @@ async fn conditions(database: &Database, options: &Options) -> Result<String> {
     let millis = async |path| Result::Ok(database.round_trip(path).await?.as_secs_f64() * 1e3);
     Ok(format!(
         "- PostgreSQL {}, and {} cores that clients and servers share.\n\
-         - {} rounds, with turns of about {} s ({:.1} s for the outbox, brokers and job queues).\n\
+         - {} rounds, with turns of about {} s ({:.1} s for the outbox, brokers, job queues and other drivers).\n\
          - `SELECT 1` takes {:.2} ms on loopback, and {:.2} ms with the added latency.\n",
         database.version(),
         std::thread::available_parallelism()?,
