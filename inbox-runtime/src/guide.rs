@@ -36,6 +36,10 @@ pub mod testing {}
 pub mod porting {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/other-drivers.md")]
+pub mod other_drivers {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/sources.md")]
 pub mod sources {}
 

@@ -90,6 +90,8 @@
 //! - [`Admin`](admin::Admin) manages dead letters, stored messages and the outbox. The `inbox-console` crate builds
 //!   [a CLI and a dashboard](guide::operating) on it.
 //!
+//! Handlers that use diesel-async, tokio-postgres or an older sqlx need [the `inbox-lend` crate](guide::other_drivers).
+//!
 //! A library that only defines handlers can depend on `inbox-core` instead, which has the attribute and `Tx` but no
 //! broker clients.
 //!
