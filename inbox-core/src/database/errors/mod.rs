@@ -36,7 +36,7 @@ pub enum ErrorClass {
     Other,
 }
 
-/// An error that states its own class, because its source chain has no error from our version of sqlx.
+/// An error that states its own class, because its source chain would suggest another or none.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Classified {
@@ -45,18 +45,15 @@ pub struct Classified {
     pub source: Option<crate::BoxError>,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{text}")]
-struct InboxTableError {
-    text: String,
-    source: Option<sqlx::Error>,
-}
-
 /// Returns an error of the class [`ErrorClass::InboxTable`]. It is not a database error, so that callers cannot mistake
 /// it for a violation of their own constraints.
 #[must_use]
 pub fn inbox_table_error(text: String, source: Option<sqlx::Error>) -> sqlx::Error {
-    sqlx::Error::Configuration(Box::new(InboxTableError { text, source }))
+    sqlx::Error::Configuration(Box::new(Classified {
+        class: ErrorClass::InboxTable,
+        text,
+        source: source.map(Into::into),
+    }))
 }
 
 /// Returns the driver's error, if `error` is one or hides one from the source chain.
@@ -89,7 +86,9 @@ fn classify_driver_error(error: &sqlx::Error) -> ErrorClass {
         }
         // Either a bad value, or a value from the wrong column, because the driver caches column positions.
         E::ColumnDecode { .. } => ErrorClass::Connection,
-        E::Configuration(cause) if cause.is::<InboxTableError>() => ErrorClass::InboxTable,
+        E::Configuration(cause) => cause
+            .downcast_ref::<Classified>()
+            .map_or(ErrorClass::Other, |cause| cause.class),
         E::Encode(_) => ErrorClass::Statement,
         _ => ErrorClass::Other,
     }
