@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use inbox_core::__internal::errors::postgres::{
-    DEADLOCK_DETECTED, IN_FAILED_TRANSACTION, SERIALIZATION_FAILURE, sqlstate,
+    DEADLOCK_DETECTED, IN_FAILED_TRANSACTION, SERIALIZATION_FAILURE, from_server, sqlstate,
 };
 use inbox_core::__internal::errors::{Classified, ErrorClass};
 use inbox_core::__internal::{Backend as _, with_causes};
@@ -69,10 +69,6 @@ impl Failure {
         ];
         ErrorResponse::new(fields.map(|(name, value)| (name, value.to_owned())).into())
     }
-}
-
-fn from_server(error: &sqlx::Error) -> Option<&PgDatabaseError> {
-    error.as_database_error()?.try_downcast_ref()
 }
 
 fn message(error: &sqlx::Error) -> String {
@@ -150,14 +146,12 @@ impl Cause {
 
 impl Failures {
     pub(crate) fn record(&mut self, failure: &Failure) {
-        let (class, text) = match failure {
-            Failure::Statement(error) | Failure::Savepoint(error) => {
-                (Postgres::classify(error), message(error))
-            }
-            Failure::Refused(_) => (ErrorClass::Statement, failure.to_string()),
+        let class = match failure {
+            Failure::Statement(error) | Failure::Savepoint(error) => Postgres::classify(error),
+            Failure::Refused(_) => ErrorClass::Statement,
             // The idle connection may only have been waiting for a slow service.
-            Failure::Deadlock => (ErrorClass::Other, failure.to_string()),
-            Failure::Stale => (ErrorClass::Schema, failure.to_string()),
+            Failure::Deadlock => ErrorClass::Other,
+            Failure::Stale => ErrorClass::Schema,
             // The work has abandoned this statement.
             Failure::Ended => return,
         };
@@ -167,7 +161,10 @@ impl Failures {
             {
                 earlier.clone()
             }
-            _ => Cause { class, text },
+            _ => Cause {
+                class,
+                text: failure.to_string(),
+            },
         };
         match failure {
             // A driver that retries after one of these would have the same snapshot and the same locks.

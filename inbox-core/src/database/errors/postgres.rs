@@ -113,6 +113,7 @@ pub fn sqlstate(error: &sqlx::Error) -> Option<&str> {
     from_server(error).map(PgDatabaseError::code)
 }
 
-fn from_server(error: &sqlx::Error) -> Option<&PgDatabaseError> {
+#[must_use]
+pub fn from_server(error: &sqlx::Error) -> Option<&PgDatabaseError> {
     error.as_database_error()?.try_downcast_ref()
 }
