@@ -1,16 +1,13 @@
 //! Compares a lent transaction with a hand-written loop in the same driver. A program in `tests/drivers` runs both.
 
-use std::process::Stdio;
-
 use sqlx::ConnectOptions as _;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::process::Command;
+use tokio::io::AsyncWriteExt as _;
 
 use crate::database::{Database, Path};
 use crate::document::{Part, Row};
-use crate::options::{Options, variable};
+use crate::options::Options;
+use crate::program::Program;
 use crate::results::{Comparison, RATIOS, on_each_path};
-use crate::stopwatch::{Pid, Stopwatch, Taken, family_time};
 use crate::{Result, ledger};
 
 const ABOUT: &str = "\
@@ -66,42 +63,21 @@ async fn compare(
     usage: &str,
 ) -> Result<Comparison> {
     database.empty().await?;
-    let (program, mut url) = (
-        variable("INBOX_BENCH_DRIVERS")?,
-        database.place(path).to_url_lossy(),
-    );
+    let mut url = database.place(path).to_url_lossy();
     // sqlx adds parameters that the other drivers reject.
     url.set_query(Some("sslmode=disable"));
-    let mut process = Command::new(&program)
-        .args([url.as_str(), driver, usage])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| format!("{program}: {error}"))?;
-    let client = Pid(process.id().ok_or("the program has exited")?);
-    let pipes = process.stdin.take().zip(process.stdout.take());
-    let (mut input, output) = pipes.ok_or("the program has no pipes")?;
-    let (mut lines, mut total) = (BufReader::new(output).lines(), 0);
-
+    let (mut program, mut input) =
+        Program::start("INBOX_BENCH_DRIVERS", &[url.as_str(), driver, usage])?;
+    let mut total = 0;
     let turn = async |side, messages| {
         input
             .write_all(format!("{side:?} {messages}\n").as_bytes())
             .await?;
-        lines.next_line().await?.ok_or("the turn did not start")?;
-        let before = family_time(client)?;
-        let stopwatch = Stopwatch::start(Some(database.server()))?;
-        lines.next_line().await?.ok_or("the turn did not finish")?;
-        let taken = stopwatch.stop(messages)?;
         total += messages;
-        Ok(Taken {
-            client: family_time(client)?.saturating_sub(before),
-            allocations: None,
-            ..taken
-        })
+        program.turn(database.server(), messages).await
     };
     let comparison = Comparison::of(options.rounds, options.long_seconds(), turn).await?;
-    process.kill().await?;
+    program.stop().await?;
     ledger::check(&database.pool(path, 1).await?, total, total).await?;
     Ok(comparison)
 }

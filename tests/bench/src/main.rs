@@ -15,6 +15,7 @@ mod memory;
 mod network;
 mod options;
 mod preloaded;
+mod program;
 mod progress;
 mod queues;
 mod results;

@@ -1,19 +1,17 @@
 //! Compares job queues with the hand-written loop. The program in `tests/bench/queues` runs them.
 
-use std::process::Stdio;
-
 use serde_json::json;
 use sqlx::ConnectOptions as _;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::process::Command;
+use tokio::io::AsyncWriteExt as _;
 
 use crate::Result;
 use crate::database::{Database, Path};
 use crate::document::{Part, Row};
 use crate::ledger::{self, LOOP_POOL};
-use crate::options::{Options, variable};
+use crate::options::Options;
+use crate::program::Program;
 use crate::results::{Comparison, RATIOS, Side, on_each_path};
-use crate::stopwatch::{Pid, Stopwatch, Taken, family_time};
+use crate::stopwatch::Taken;
 use crate::workload::{WORKERS, Work, read};
 
 const ABOUT: &str = "\
@@ -88,7 +86,6 @@ async fn run(
     queue: &str,
     usage: Usage,
 ) -> Result<Taken> {
-    let program = variable("INBOX_BENCH_QUEUES")?;
     let messages = work.messages().iter();
     let jobs = messages
         .map(|message| read(message).map(|(id, order)| json!({ "id": id, "order": order })))
@@ -101,37 +98,10 @@ async fn run(
         "one_by_one": usage == Usage::OneByOne,
         "jobs": jobs,
     });
-    let mut process = Command::new(&program)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| format!("{program}: {error}"))?;
-    let client = Pid(process.id().ok_or("the queue's process has exited")?);
-    let mut input = process
-        .stdin
-        .take()
-        .ok_or("the queue's process has no stdin")?;
+    let (mut program, mut input) = Program::start("INBOX_BENCH_QUEUES", &[])?;
     input.write_all(&serde_json::to_vec(&run)?).await?;
     drop(input);
-    let mut lines = BufReader::new(
-        process
-            .stdout
-            .take()
-            .ok_or("the queue's process has no stdout")?,
-    )
-    .lines();
-
-    lines.next_line().await?.ok_or("the queue did not start")?;
-    let stopwatch = Stopwatch::start(Some(database.server()))?;
-    let before = family_time(client)?;
-    lines.next_line().await?.ok_or("the queue did not finish")?;
-    let taken = stopwatch.stop(work.count())?;
-    let client = family_time(client)?.saturating_sub(before);
-    process.kill().await?;
-    Ok(Taken {
-        client,
-        allocations: None,
-        ..taken
-    })
+    let taken = program.turn(database.server(), work.count()).await?;
+    program.stop().await?;
+    Ok(taken)
 }
