@@ -72,8 +72,10 @@ async fn explore<Db: TestDatabase>() {
         "purged claims",
         "Deploy",
         "ReplaceMailer",
+        "ReplayUnrouted",
         "Rerun",
         "Resend",
+        "RetryUnrouted",
         "Rewind",
     ] {
         assert!(

@@ -49,6 +49,8 @@ pub(crate) struct State {
     pub(crate) is_claimed: bool,
     pub(crate) letter: Option<Letter>,
     pub(crate) row: Option<Row>,
+    /// The dead letter of the copies that were not routed. It has no consumer, so it stops no other copy.
+    pub(crate) unrouted_letter: Option<Letter>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +109,7 @@ impl State {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Message {
     pub(crate) state: State,
     pub(crate) behavior: Behavior,
@@ -138,7 +140,7 @@ impl Message {
 }
 
 /// The events that the latest step must cause.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Events {
     /// Whether `Admin` must refuse the operation.
     pub(crate) is_refused: bool,
@@ -147,9 +149,11 @@ pub(crate) struct Events {
     pub(crate) rewound: Vec<usize>,
     /// The stored messages that take effect, in the order of each key.
     pub(crate) ordered_effects: Vec<usize>,
+    /// Whether more than one result would be correct, which rules the step out.
+    is_racy: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Service {
     pub(crate) settings: Settings,
     pub(crate) messages: Vec<Message>,
@@ -161,6 +165,9 @@ pub(crate) struct Service {
     /// Whether each version is in stored mode.
     stores: [bool; 2],
     pub(crate) has_hook: bool,
+    pub(crate) has_transform: bool,
+    /// The message that waits in a row without an id, and the state of that row. Two such rows would race.
+    pub(crate) unrouted: Option<(usize, Row)>,
     pub(crate) is_paused: bool,
     pub(crate) today: u32,
     pub(crate) events: Events,
@@ -170,6 +177,7 @@ pub(crate) struct Service {
     watermark: Option<u32>,
 }
 
+#[derive(Clone)]
 pub(crate) struct Model {
     pub(crate) services: [Service; 2],
     /// The version of the mailer that runs. The new one has run before, and was rolled back.
@@ -186,6 +194,7 @@ impl Model {
         services[0].running.push(Version::Old);
         services[1].running.push(Version::New);
         services[setup.hooked_service].has_hook = true;
+        services[setup.transformed_service].has_transform = true;
         Self {
             services,
             mailer: Version::Old,
@@ -212,6 +221,10 @@ impl Model {
         if is_deploying && matches!(step.operation.behavior(), Some(Behavior::Crash(_))) {
             return None;
         }
+        let needs_transform = |it| Behavior::OF_TRANSFORM.contains(&it);
+        if !service.has_transform && step.operation.behavior().is_some_and(needs_transform) {
+            return None;
+        }
         let can_wait = |it: &Service| {
             it.today < LAST_DAY && (it.settings.has_created_at || it.broker.is_empty())
         };
@@ -230,9 +243,14 @@ impl Model {
                 pick(&|it| it.state.letter == Some(Letter::Late) && it.state.effects == 0)?
             }
             RetryNow(_) => pick(&|it| it.state.row == DELAYED)?,
+            ReplayUnrouted(_) => pick(&|it| {
+                it.state.unrouted_letter == Some(Letter::Open) && service.is_covered(it)
+            })?,
+            RetryUnrouted(_) => service.unrouted_in(DELAYED)?,
             Cancel => pick(&|it| it.state.is_waiting())?,
             Skip => pick(&|it| it.state.row == Some(Row::Blocking))?,
-            ExpireLeases => pick(&|it| it.state.row == Some(Row::Leased))?,
+            ExpireLeases => pick(&|it| it.state.row == Some(Row::Leased))
+                .or(service.unrouted_in(Some(Row::Leased)))?,
             Erase => pick(&|_| true)?,
             Pause if service.is_paused => return None,
             Resume if !service.is_paused => return None,
@@ -242,7 +260,10 @@ impl Model {
             Fix | Pause | Resume | SwitchMode | Deploy | Retire | AdvanceTime | Purge
             | ReplaceMailer | Resend => 0,
         };
-        Some(message)
+        let mut trial = self.clone();
+        trial.apply(step, message);
+        let is_racy = trial.services.iter().any(|it| it.events.is_racy);
+        (!is_racy).then_some(message)
     }
 
     pub(crate) fn apply(&mut self, step: Step, message: usize) {
@@ -251,7 +272,11 @@ impl Model {
             .iter()
             .filter_map(|it| it.messages.get(message));
         let is_refused = step.operation == Operation::Erase
-            && copies.any(|it| it.state.is_unfinished() || it.state.waiting_notices() > 0);
+            && copies.any(|Message { state, .. }| {
+                state.is_unfinished()
+                    || state.unrouted_letter == Some(Letter::Open)
+                    || state.waiting_notices() > 0
+            });
         if step.operation == Operation::ReplaceMailer {
             self.mailer = self.mailer.other();
         }
@@ -272,6 +297,9 @@ impl Model {
                 service.apply(step, message);
             }
             service.work();
+            if service.events.is_racy {
+                return;
+            }
             service.check_guarantee();
             for (number, Message { state, .. }) in service.messages.iter_mut().enumerate() {
                 if self.mailer.notices().contains(&notice_type(number)) {
@@ -335,7 +363,10 @@ impl Service {
 
     fn check_guarantee(&self) {
         for (number, message) in self.messages.iter().enumerate() {
-            let is_kept = message.state.is_unfinished() || self.broker.contains(&number);
+            let is_kept = message.state.is_unfinished()
+                || message.state.unrouted_letter == Some(Letter::Open)
+                || self.has_unrouted_row(number)
+                || self.broker.contains(&number);
             match message.state.effects {
                 0 => assert!(
                     is_kept || message.discarded_on.is_some(),
@@ -371,6 +402,11 @@ impl Service {
             Replay(_) => self.replay(number, Letter::Open),
             ForceReplay(_) => self.replay(number, Letter::Late),
             RetryNow(_) => self.state(number).row = DUE,
+            ReplayUnrouted(_) => {
+                self.state(number).unrouted_letter = Some(Letter::Replayed);
+                self.add_unrouted_row(number, true);
+            }
+            RetryUnrouted(_) => self.unrouted = Some(number).zip(DUE),
             Discard => self.discard(number),
             Forget => {
                 self.discard(number);
@@ -382,6 +418,8 @@ impl Service {
                 self.state(number).row = None;
                 self.reorder(number);
             }
+            // An erasure finds such a row only if it was replayed from a dead letter.
+            Erase if self.has_unrouted_row(number) => self.events.is_racy = true,
             Erase if !self.events.is_refused && number < self.messages.len() => {
                 self.messages[number].resendable = 0
             }
@@ -427,6 +465,8 @@ impl Service {
                 self.receive(number, true);
             } else if let Some(number) = due.filter(|_| !self.is_paused) {
                 self.run_row(number);
+            } else if let Some((number, version)) = self.lease_unrouted() {
+                self.run_unrouted(number, version);
             } else {
                 break;
             }
@@ -439,9 +479,63 @@ impl Service {
     }
 
     fn receive(&mut self, number: usize, is_redelivered: bool) {
-        let is_stored = self.is_stored(self.queue.version);
+        let version = self.queue.version;
+        match self.messages[number].behavior {
+            // In stored mode, the message holds up its source instead, until `max_hold` ends.
+            Behavior::TransformFails if !self.is_stored(version) => {
+                self.add_unrouted_row(number, false);
+            }
+            behavior if Behavior::OF_TRANSFORM.contains(&behavior) => {
+                self.state(number).unrouted_letter = Some(Letter::Open);
+            }
+            _ => {
+                if !self.accept(number, version, is_redelivered) {
+                    self.broker.push_back(number);
+                }
+            }
+        }
+    }
+
+    fn add_unrouted_row(&mut self, number: usize, is_due: bool) {
+        let earlier = self.unrouted.replace((number, Row::Pending { is_due }));
+        self.events.is_racy |= earlier.is_some();
+    }
+
+    /// Returns the unrouted message if it is due, and a version that takes its row. Any version with its source may.
+    fn lease_unrouted(&mut self) -> Option<(usize, Version)> {
+        let number = self.unrouted_in(DUE).filter(|_| !self.is_paused)?;
+        let topic = self.messages[number].topic;
+        let has_source = |it: &Version| it.queues().any(|it| topic.sources().contains(&it.source));
+        let mut versions = self.running.iter().copied().filter(has_source);
+        let version = versions.next()?;
+        let treatment = |it: Version| (it.topics().contains(&topic), self.is_stored(it));
+        self.events.is_racy |= versions.any(|other| treatment(other) != treatment(version));
+        Some((number, version))
+    }
+
+    fn run_unrouted(&mut self, number: usize, version: Version) {
+        let Message {
+            behavior, topic, ..
+        } = self.messages[number];
+        // The stored message could crash the process before or after the unrouted row is deleted.
+        self.events.is_racy |= self.is_stored(version)
+            && matches!(behavior, Behavior::Crash(point) if point != FailPoint::BeforeStore);
+        let row = if behavior == Behavior::TransformFails {
+            DELAYED
+        } else if Behavior::OF_TRANSFORM.contains(&behavior) || !version.topics().contains(&topic) {
+            self.state(number).unrouted_letter = Some(Letter::Open);
+            None
+        } else {
+            (!self.accept(number, version, true)).then_some(Row::Leased)
+        };
+        self.unrouted = Some(number).zip(row);
+    }
+
+    /// Gives a copy that was just routed to its handler, or stores it. Returns `false` if the process crashes.
+    fn accept(&mut self, number: usize, version: Version, is_redelivered: bool) -> bool {
+        let is_stored = self.is_stored(version);
         if is_stored && self.crashes(number, FailPoint::BeforeStore) {
-            return self.broker.push_back(number);
+            return false;
         }
         let Message {
             state,
@@ -454,7 +548,7 @@ impl Service {
         let finds_row =
             is_redelivered || is_late || is_stored || self.has_hook || state.letter.is_some();
         if state.is_claimed || state.stops_copies() || (finds_row && state.is_waiting()) {
-            return;
+            return true;
         }
         if state.row.is_none() {
             self.order.retain(|&it| it != number);
@@ -468,12 +562,9 @@ impl Service {
             Behavior::Fail | Behavior::Postpone if state.is_unfinished() => {}
             Behavior::Fail | Behavior::Postpone => self.state(number).row = DELAYED,
             Behavior::Reject => self.reject(number),
-            Behavior::Succeed | Behavior::Crash(_) => {
-                if !self.commit(number) || self.crashes(number, FailPoint::AfterCommit) {
-                    self.broker.push_back(number);
-                }
-            }
+            _ => return self.commit(number) && !self.crashes(number, FailPoint::AfterCommit),
         }
+        true
     }
 
     fn run_row(&mut self, number: usize) {
@@ -485,8 +576,14 @@ impl Service {
         } = self.messages[number];
         let has_ended = state.is_claimed || (state.is_discarded() && state.stops_copies());
         let is_ordered = self.order.contains(&number);
-        self.state(number).row = if has_ended && !is_rerunning {
+        self.state(number).row = if behavior == Behavior::TransformFails {
+            DELAYED
+        } else if has_ended && !is_rerunning {
             None
+        } else if behavior == Behavior::TransformRejects {
+            // No handler has failed, so the hook does not run.
+            self.state(number).letter = Some(Letter::Open);
+            is_ordered.then_some(Row::Blocking)
         } else if state.is_dead() {
             is_ordered.then_some(Row::Blocking)
         } else if behavior == Behavior::Reject {
@@ -656,8 +753,18 @@ impl Service {
     }
 
     fn rows(&mut self) -> impl Iterator<Item = &mut Row> {
-        self.messages
-            .iter_mut()
-            .filter_map(|it| it.state.row.as_mut())
+        let routed = self.messages.iter_mut();
+        let routed = routed.filter_map(|it| it.state.row.as_mut());
+        routed.chain(self.unrouted.as_mut().map(|(_, row)| row))
+    }
+
+    fn has_unrouted_row(&self, number: usize) -> bool {
+        self.unrouted.is_some_and(|(it, _)| it == number)
+    }
+
+    /// Returns the unrouted message, if its row is in this state.
+    fn unrouted_in(&self, state: Option<Row>) -> Option<usize> {
+        let (number, row) = self.unrouted?;
+        (Some(row) == state).then_some(number)
     }
 }

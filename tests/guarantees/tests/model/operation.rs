@@ -14,6 +14,8 @@ pub(crate) struct Setup {
     pub(crate) prefers_partitions: bool,
     /// The service that has a dead-letter hook.
     pub(crate) hooked_service: usize,
+    /// The service whose messages get their type from a transform.
+    pub(crate) transformed_service: usize,
 }
 
 /// An operation on one service.
@@ -44,6 +46,10 @@ pub(crate) enum Operation {
     /// Forces the replay of a late message that has had no effect.
     ForceReplay(Behavior),
     RetryNow(Behavior),
+    /// Replays a dead letter that has no consumer.
+    ReplayUnrouted(Behavior),
+    /// Ends the delay of a message that waits for its transform, and has no consumer yet.
+    RetryUnrouted(Behavior),
     Discard,
     /// Deletes a dead letter, so that a copy may run.
     Forget,
@@ -73,7 +79,7 @@ pub(crate) enum Operation {
     Purge,
 }
 
-/// How the handler treats a message from this step on.
+/// How the transform and the handler treat a message from this step on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Behavior {
     #[default]
@@ -83,6 +89,18 @@ pub(crate) enum Behavior {
     Reject,
     /// Succeeds, but the process crashes if the message reaches this point during the step.
     Crash(FailPoint),
+    TransformFails,
+    TransformRejects,
+    /// The transform gives it a type that no handler takes. A row that was already routed succeeds.
+    UnknownType,
+}
+
+impl Behavior {
+    pub(crate) const OF_TRANSFORM: [Self; 3] = [
+        Self::TransformFails,
+        Self::TransformRejects,
+        Self::UnknownType,
+    ];
 }
 
 impl Operation {
@@ -102,7 +120,9 @@ impl Operation {
             | Self::Rerun(behavior)
             | Self::Replay(behavior)
             | Self::ForceReplay(behavior)
-            | Self::RetryNow(behavior) => Some(behavior),
+            | Self::RetryNow(behavior)
+            | Self::ReplayUnrouted(behavior)
+            | Self::RetryUnrouted(behavior) => Some(behavior),
             _ => None,
         }
     }
@@ -115,9 +135,10 @@ pub(crate) fn sequence(seed: u64) -> (Setup, Vec<Step>) {
     let rng = &mut Rng::with_seed(seed);
     let setup = Setup {
         has_tenants: rng.bool(),
-        // These follow the seed, so that the two sequences of a short run differ in both.
+        // These follow the seed, so that the two sequences of a short run differ in all of them.
         prefers_partitions: seed.is_multiple_of(2),
         hooked_service: usize::from(seed.is_multiple_of(3)),
+        transformed_service: usize::from(matches!(seed % 4, 1 | 2)),
     };
     let step = |_| Step {
         service: rng.usize(..2),
@@ -134,10 +155,11 @@ fn operation(rng: &mut Rng) -> Operation {
     use FailPoint::{AfterCommit, BeforeCommit, BeforeStore};
     use Operation::*;
     let behavior = match rng.u8(..100) {
-        ..85 => any(rng, &[Succeed, Succeed, Fail, Postpone, Reject, Reject]),
+        ..68 => any(rng, &[Succeed, Succeed, Fail, Postpone, Reject, Reject]),
+        68..88 => any(rng, &Behavior::OF_TRANSFORM),
         _ => Crash(any(rng, &[BeforeStore, BeforeCommit, AfterCommit])),
     };
-    match rng.u8(..104) {
+    match rng.u8(..120) {
         ..12 => Deliver(behavior),
         12..21 => Duplicate(behavior),
         21..23 => Rewind(behavior),
@@ -147,7 +169,8 @@ fn operation(rng: &mut Rng) -> Operation {
         50..60 => any(rng, &[RetryNow(behavior), ForceReplay(behavior)]),
         60..82 => any(rng, &[Discard, Cancel, Skip, Resume, ExpireLeases, Purge]),
         82..90 => any(rng, &[Deploy, Retire, Retire]),
-        100.. => any(rng, &[ReplaceMailer, ReplaceMailer, Resend]),
+        100..104 => any(rng, &[ReplaceMailer, ReplaceMailer, Resend]),
+        104.. => any(rng, &[ReplayUnrouted(behavior), RetryUnrouted(behavior)]),
         _ => any(rng, &[Erase, Fix, Pause, SwitchMode, AdvanceTime, Forget]),
     }
 }

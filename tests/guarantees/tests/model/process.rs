@@ -10,7 +10,7 @@ use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::handler::FailedMessage;
 use inbox_runtime::monitor::Monitor;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{HandlerError, InboxBuilder, Tx};
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, Tx};
 use tokio::sync::{Notify, oneshot};
 
 use crate::operation::Behavior;
@@ -113,7 +113,10 @@ impl<Db: TestDatabase> Scripted<Db> {
         }
         record(tx, self.spec.consumer, number, self.spec.name).await?;
         match self.script.lock().unwrap().behaviors[number] {
-            Behavior::Succeed | Behavior::Crash(_) => Ok(()),
+            Behavior::Succeed | Behavior::Crash(_) | Behavior::UnknownType => Ok(()),
+            Behavior::TransformFails | Behavior::TransformRejects => {
+                Err(HandlerError::reject("the transform was skipped"))
+            }
             Behavior::Fail => Err(HandlerError::retry_after(DELAY, "failed")),
             Behavior::Postpone => Err(HandlerError::postpone(DELAY, "too early")),
             Behavior::Reject => Err(HandlerError::reject("rejected")),
@@ -142,6 +145,21 @@ impl<Db: TestDatabase> Handler for Scripted<Db> {
                 .map_err(CallError::Handler)
         })
     }
+}
+
+/// Moves a message's type from a header to its usual place, unless the script says otherwise.
+pub(crate) fn transform(
+    script: &Mutex<Script>,
+    message: Envelope,
+) -> Result<Envelope, HandlerError> {
+    let (_, number): Payload = serde_json::from_slice(&message.payload)?;
+    let type_name = match script.lock().unwrap().behaviors[number] {
+        Behavior::TransformFails => return Err(HandlerError::postpone(DELAY, "unavailable")),
+        Behavior::TransformRejects => return Err(HandlerError::reject("malformed")),
+        Behavior::UnknownType => "unknown".to_owned(),
+        _ => message.headers.get_str("kind").unwrap().to_owned(),
+    };
+    Ok(message.message_type(type_name))
 }
 
 async fn compensate<Db: TestDatabase>(

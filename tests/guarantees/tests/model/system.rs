@@ -3,6 +3,7 @@
 //! A test cannot move every clock, so the model's days lie in the past. New rows are backdated to the model's day, and
 //! the recorded retention is longer by the distance from that day to the real time.
 
+use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -22,7 +23,7 @@ use sqlx::{Database as _, Pool, Postgres, Sqlite};
 
 use crate::model::{LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
 use crate::operation::{Behavior, Operation, Setup, Step};
-use crate::process::{Process, Script, Scripted, destination};
+use crate::process::{Process, Script, Scripted, destination, transform};
 use crate::version::{MAILER, NOTICES, PAYMENTS, REFUNDS, Version};
 
 const HOUR: u64 = 60 * 60;
@@ -54,6 +55,8 @@ pub(crate) struct Snapshot {
     effects: Vec<usize>,
     /// The processed messages whose payloads are still stored.
     pub(crate) done: Vec<usize>,
+    /// The rows without an id.
+    unrouted: Vec<Row>,
 }
 
 impl<Db: TestDatabase> System<Db> {
@@ -178,7 +181,8 @@ impl<Db: TestDatabase> System<Db> {
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'kept'), 0 FROM inbox_messages
                  WHERE status = 'done' AND length(payload) > 0
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_processed_messages
-             UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'letter',
+             UNION ALL SELECT concat_ws(' ', COALESCE(consumer_name, recipients), message_id, 'letter',
+                 CASE WHEN consumer_name IS NULL THEN 'unrouted' END,
                  CASE WHEN discarded_at IS NOT NULL THEN 'discarded' END,
                  CASE WHEN replayed_at IS NULL THEN reason END), 0 FROM inbox_dead_letters
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, status, {due}), 0 FROM inbox_messages
@@ -201,7 +205,12 @@ impl<Db: TestDatabase> System<Db> {
                 .iter()
                 .position(|it| it.consumer == words[0])
                 .unwrap();
-            let (snapshot, number) = (&mut snapshots[service], number_of(words[1]));
+            let snapshot = &mut snapshots[service];
+            if let Some(row) = row_of(&words[1..]) {
+                snapshot.unrouted.push(row);
+                continue;
+            }
+            let number = number_of(words[1]);
             let state = &mut snapshot.states[number];
             match words[2..] {
                 ["ran", "hook"] => state.compensations += 1,
@@ -215,6 +224,13 @@ impl<Db: TestDatabase> System<Db> {
                 ["sent"] => state.outgoing_ids += 1,
                 ["kept"] => snapshot.done.push(number),
                 ["claim"] if !state.is_claimed => state.is_claimed = true,
+                ["letter", "unrouted", ..] if state.unrouted_letter.is_some() => {
+                    panic!("a second dead letter: {line:?}")
+                }
+                ["letter", "unrouted"] => state.unrouted_letter = Some(Letter::Replayed),
+                ["letter", "unrouted", "rejected" | "unknown_type"] => {
+                    state.unrouted_letter = Some(Letter::Open)
+                }
                 ["letter", ..] if state.letter.is_some() => {
                     panic!("a second dead letter: {line:?}")
                 }
@@ -226,19 +242,7 @@ impl<Db: TestDatabase> System<Db> {
                 }
                 ["letter", "late"] => state.letter = Some(Letter::Late),
                 ["letter", "rejected" | "canceled"] => state.letter = Some(Letter::Open),
-                ["pending", time] => {
-                    state.row = Some(Row::Pending {
-                        is_due: time == "due",
-                    })
-                }
-                ["waiting", time] => {
-                    state.row = Some(Row::Blocked {
-                        is_due: time == "due",
-                    })
-                }
-                ["stopped", _] => state.row = Some(Row::Blocking),
-                // A head that has ended counts as leased until its key has advanced.
-                ["processing" | "done" | "dead", _] => state.row = Some(Row::Leased),
+                _ if let Some(row) = row_of(&words[2..]) => state.row = Some(row),
                 _ => panic!("an unexpected row: {line:?}"),
             }
         }
@@ -279,6 +283,12 @@ impl<Db: TestDatabase> System<Db> {
                         "{consumer} sent {sent} messages for message {number}"
                     ));
                 }
+            }
+            if snapshot.unrouted != service.unrouted.map(|(_, row)| row).as_slice() {
+                return Err(format!(
+                    "the unrouted rows of {consumer} are {:?}, but must be {:?}",
+                    snapshot.unrouted, service.unrouted
+                ));
             }
             let (mut actual, mut expected) = (
                 snapshot.effects.clone(),
@@ -326,12 +336,13 @@ impl<Db: TestDatabase> System<Db> {
         if let Some(tenant) = &tenant {
             filter = filter.tenant(tenant);
         }
-        let id_in = async |table| {
-            let id = stored_id(&id, tenant.as_deref());
-            let select = format!(
-                "SELECT id FROM inbox_{table} WHERE consumer_name = '{consumer}' AND message_id = '{id}'"
-            );
-            Db::number(&self.pool, &select).await
+        let id = stored_id(&id, tenant.as_deref());
+        let id_of =
+            async |rows: String| Db::number(&self.pool, &format!("SELECT id FROM {rows}")).await;
+        let id_in = |table| {
+            id_of(format!(
+                "inbox_{table} WHERE consumer_name = '{consumer}' AND message_id = '{id}'"
+            ))
         };
         let queue = &service.queue.name(consumer);
         match step.operation {
@@ -366,6 +377,22 @@ impl<Db: TestDatabase> System<Db> {
                 _ = messages
                     .retry_now(&Filter::new().id(id_in("messages").await), "ada", drop)
                     .await?
+            }
+            ReplayUnrouted(_) => {
+                let letter = id_of(format!(
+                    "inbox_dead_letters WHERE recipients = '{consumer}' AND message_id = '{id}'"
+                ));
+                // Whether it needs force depends on its real age, and the model has made sure that it is safe.
+                return Ok(
+                    letters.force_replay(letter.await, "ada").await? == ReplayOutcome::Queued
+                );
+            }
+            RetryUnrouted(_) => {
+                let row = id_of(format!(
+                    "inbox_messages WHERE consumer_name = '{consumer}' AND message_id IS NULL"
+                ));
+                let filter = Filter::new().id(row.await);
+                messages.retry_now(&filter, "ada", drop).await?;
             }
             Discard => letters.discard(id_in("dead_letters").await, "ada").await?,
             Forget => letters.forget(id_in("dead_letters").await, "ada").await?,
@@ -513,7 +540,15 @@ impl<Db: TestDatabase> System<Db> {
         for queue in version.queues() {
             // The source cannot delay messages, so they are parked.
             let source = self.broker.queue(&queue.name(settings.consumer));
-            builder = builder.source(queue.source, source.with_capabilities(Capabilities::new()));
+            let mut source = SourceConfig::new(source.with_capabilities(Capabilities::new()));
+            if service.has_transform {
+                let script = Arc::clone(&self.scripts[number]);
+                source = source
+                    .transform(move |message| ready(transform(&script, message)))
+                    .id(Place::IdProperty)
+                    .max_hold(TICK);
+            }
+            builder = builder.source(queue.source, source);
         }
         if version == Version::New {
             builder = builder.shared_id_space([PAYMENTS, REFUNDS]);
@@ -538,9 +573,13 @@ impl<Db: TestDatabase> System<Db> {
         let created_at = self.noon(service.messages[number].created_on);
         let envelope = Envelope::json(&(service.settings.consumer, number))
             .unwrap()
-            .message_type(service.messages[number].topic.types()[0])
             .id(id)
             .header("created-at", created_at.to_string());
+        let type_name = service.messages[number].topic.types()[0];
+        let envelope = match service.has_transform {
+            true => envelope.header("kind", type_name),
+            false => envelope.message_type(type_name),
+        };
         match tenant {
             Some(tenant) => envelope.header("tenant", tenant).header("key", "the same"),
             None => envelope.header("key", key_of(number).to_string()),
@@ -569,6 +608,19 @@ impl<Db: TestDatabase> System<Db> {
 fn separate<Db: TestDatabase>(pool: &Pool<Db>) -> Pool<Db> {
     let options = Clone::clone(&*pool.connect_options());
     pool.options().clone().connect_lazy_with(options)
+}
+
+/// Reads the status of a row, and whether it is due.
+fn row_of(words: &[&str]) -> Option<Row> {
+    let is_due = words.last() == Some(&"due");
+    Some(match words {
+        ["pending", _] => Row::Pending { is_due },
+        ["waiting", _] => Row::Blocked { is_due },
+        ["stopped", _] => Row::Blocking,
+        // A head that has ended counts as leased until its key has advanced.
+        ["processing" | "done" | "dead", _] => Row::Leased,
+        _ => return None,
+    })
 }
 
 fn number_of(stored_id: &str) -> usize {
