@@ -14,8 +14,8 @@ use crate::barrier::Barrier;
 use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
-    Backlog, Breaker, BrokerReceiver, Dispatcher, DueRows, FirstUse, Job, LaneBacklog, Processor,
-    Queue, Route, SourceChecks, Subscriber, WorkerKind,
+    Backlog, Breaker, BrokerReceiver, Dispatcher, DueRows, Job, LaneBacklog, Processor, Queue,
+    Route, SourceChecks, Subscriber, WorkerKind,
 };
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
@@ -42,11 +42,9 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let session_limits = config.session_limits();
     let consumers = config.consumers();
     let (has_relay, has_publisher) = (config.has_relay(), !config.publishers.is_empty());
-    let table = config.routing_table();
-    let first_uses = Vec::from_iter(consumers.iter().map(|name| FirstUse::new(name, &table)));
     let records = ConsumerRecords::new(
-        table,
-        config.has_final_id_rules,
+        config.routing_table(),
+        std::mem::take(&mut config.accepted_ids),
         &config.settings.retention,
         &config.durability.required(),
         has_publisher,
@@ -162,13 +160,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         cx: Arc::clone(&cx),
         policy,
     });
-    let dispatcher = Arc::new(Dispatcher::new(
-        Arc::clone(&cx),
-        queue,
-        to_store,
-        backlog,
-        first_uses,
-    ));
+    let dispatcher = Arc::new(Dispatcher::new(Arc::clone(&cx), queue, to_store, backlog));
     Some(Inbox {
         poller: Some(Poller::new(Arc::clone(&dispatcher), routes.clone())),
         processor: Processor::new(Arc::clone(&dispatcher), &routes, handlers.clone()),

@@ -75,7 +75,6 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         checks.warn(info);
         problems.extend(checks.problems(info));
     }
-    let has_final_id_rules = config.has_final_id_rules;
     let inbox = match inspection {
         Ok(inspection) if problems.is_empty() => {
             for entry in config.routing_table() {
@@ -117,7 +116,6 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             )],
         },
     })?;
-    inbox.dispatcher.apply_uses(&records, has_final_id_rules);
     inbox.dispatcher.apply_records(records, read_at);
     Ok(inbox)
 }

@@ -878,11 +878,32 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Records the id rules as used at startup, so that a test's first message takes the same path as all later ones.
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub const fn final_id_rules(mut self) -> Self {
-        self.config.has_final_id_rules = true;
+    /// Accepts one change to the [id rules](crate::guide::operating#consumer-records) of a consumer that has not used
+    /// them yet, such as the correction of a wrong first guess.
+    ///
+    /// Copy the line from the error of [`build`](Self::build), which offers it if no claim, waiting message, step or
+    /// dead letter has an id of that consumer. `build` checks that again, and then replaces the recorded rules. The
+    /// fingerprint stands for exactly this change, so a line that stays in the code accepts no later one.
+    ///
+    /// Stop the consumer's other processes first, because they would keep using the old rules. `build` fails while one
+    /// of them [reports](Self::report_interval) the consumer, but it cannot see a process that writes no reports.
+    ///
+    /// Once the rules have been used, only [an operator](crate::admin::Admin::accept_ids) can accept a change.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.accept_ids("billing", "3fa2c1d0e9b7");
+    /// # }
+    /// ```
+    pub fn accept_ids(
+        mut self,
+        consumer: impl Into<String>,
+        fingerprint: impl Into<String>,
+    ) -> Self {
+        let line = (consumer.into(), fingerprint.into());
+        self.config.accepted_ids.push(line);
         self
     }
 
@@ -923,8 +944,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
     /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
     /// are logged as warnings. The database must accept a trial claim, which is rolled back. A valid configuration is
-    /// still rejected if it changes id rules that were used, until an operator
-    /// [accepts](crate::admin::Admin::accept_ids) the change.
+    /// still rejected if it changes a consumer's id rules, until that change is [accepted](Self::accept_ids).
     ///
     /// # Cancel safety
     ///

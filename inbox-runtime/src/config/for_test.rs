@@ -32,7 +32,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         config.tables = config.tables.clone().prefix(prefix);
         config.migrate = true;
         config.checks_broker = false;
-        config.has_final_id_rules = true;
         config.durability = Durability::primary();
         config.settings.retention.purge = None;
         config.settings.retention.partitions = None;

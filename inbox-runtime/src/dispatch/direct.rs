@@ -393,10 +393,6 @@ impl<Db: InboxDatabase> Shared<Db> {
                 return call.run(target, &mut History::default()).await;
             }
         };
-        let first_use = &self.dispatcher.first_uses[subscriber.lane];
-        if !first_use.record(&self.cx).await {
-            return Outcome::Retry(backoff::temporary(1));
-        }
         let identity = (handler.consumer.clone(), id.clone());
         let _in_flight = self.in_flight.enter(identity.clone()).await;
         let mut history = self.histories().remove(&identity).unwrap_or_default();

@@ -11,7 +11,6 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::backlog::Backlog;
-use super::first_use::FirstUse;
 use super::job::Job;
 use super::queue::{Delayed, InFlight, Queue};
 use crate::context::Context;
@@ -30,8 +29,6 @@ pub(crate) struct Dispatcher<Db: InboxDatabase> {
     /// Sends jobs to the task that stores messages. It is bounded by the prefetch of their sources.
     to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
-    /// One for each lane.
-    pub(super) first_uses: Vec<FirstUse<Db>>,
     pub(super) controls: Controls,
 }
 
@@ -41,7 +38,6 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         queue: Arc<Queue<Job<Db>>>,
         to_store: UnboundedSender<Job<Db>>,
         backlog: Backlog,
-        first_uses: Vec<FirstUse<Db>>,
     ) -> Self {
         let resubmit = {
             let (queue, to_store) = (Arc::clone(&queue), to_store.clone());
@@ -55,7 +51,6 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             queue,
             to_store,
             backlog,
-            first_uses,
             controls: Controls::default(),
         }
     }

@@ -1,10 +1,10 @@
 //! Decides whether a consumer's id rules may start, given the rules that are recorded for it.
 //!
-//! The record is a JSON array. It holds each rule that has started, and the fingerprint of each change that an operator
-//! has accepted. Items and fields from a later version are preserved.
+//! The record is a JSON array. It holds each rule that has started, and the fingerprint of each change that was
+//! accepted. Items and fields from a later version are preserved.
 //!
-//! A new record is marked as *unused* until its [first use](super::first_use), and its rules can be replaced until
-//! then. After that, it only grows.
+//! An operator's acceptance keeps the old rules, so that a rollback can start. The builder's acceptance replaces them,
+//! because no message has an id under them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,9 +28,23 @@ pub(crate) struct IdChange {
     /// Empty if the record cannot be read.
     recorded: Rules,
     configured: Rules,
-    fingerprint: String,
-    /// The running process that keeps unused rules from being replaced.
-    pub(crate) held_by: Option<String>,
+    /// The fingerprint for an operator. The record plays no part in it, so it is the same after a restore.
+    of_rules: String,
+    /// The fingerprint for the builder. It includes the record, which keeps it afterward, so it never fits twice.
+    pub(crate) of_change: String,
+    pub(crate) usage: Usage,
+}
+
+/// Whether the recorded rules are in use. The builder can replace them only if they are `Unused`.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Usage {
+    /// A row has an id of the consumer, or the purge has removed one.
+    Used,
+    /// The check failed with this error.
+    Unknown(String),
+    /// No row has such an id yet, but this process is running the consumer.
+    Running(String),
+    Unused,
 }
 
 impl ConsumerRow {
@@ -41,20 +55,22 @@ impl ConsumerRow {
         Some(parsed.filter_map(Result::ok).collect())
     }
 
-    /// Returns the change that an operator must accept before a process with these rules may start.
+    /// Returns the change that must be accepted before a process with these rules may start.
     pub(crate) fn id_change(&self, configured: &Rules) -> Option<IdChange> {
+        let (items, recorded) = (self.items().unwrap_or_default(), self.routing_entries());
+        let of_rules = fingerprint(configured);
+        if items.contains(&acceptance(&of_rules)) {
+            return None;
+        }
+        let record = BTreeSet::from_iter(items.iter().map(Value::to_string));
         let mut change = IdChange {
             consumer: self.name.clone(),
             recorded: Rules::new(),
             configured: Rules::new(),
-            fingerprint: fingerprint(configured),
-            held_by: None,
+            of_change: fingerprint(record.iter().chain([&of_rules])),
+            of_rules,
+            usage: Usage::Used,
         };
-        let items = self.items().unwrap_or_default();
-        if items.contains(&acceptance(&change.fingerprint)) {
-            return None;
-        }
-        let recorded = self.routing_entries();
         for entry in configured {
             if let Some(recorded) = &recorded {
                 let replaced = replaced_by(entry, configured, recorded);
@@ -71,11 +87,18 @@ impl ConsumerRow {
     /// Adds rules to the record, unless they are a change that no operator has accepted.
     pub(crate) fn add_id_rules(&mut self, configured: &Rules) {
         if self.id_change(configured).is_none() {
-            let recorded = self.routing_entries().unwrap_or_default();
-            for entry in configured.difference(&recorded) {
-                self.append(json!(entry));
-            }
+            self.append_missing(configured);
         }
+    }
+
+    /// Replaces the recorded rules of a change that the builder has accepted.
+    pub(crate) fn replace_id_rules(&mut self, change: &IdChange, configured: &Rules) {
+        let mut items = self.items().unwrap_or_default();
+        let is_replaced = |entry| change.recorded.contains(&entry);
+        items.retain(|item| !RoutingEntry::deserialize(item).is_ok_and(is_replaced));
+        items.push(json!({ "replaced": change.of_change }));
+        self.id_rules = Value::Array(items).to_string();
+        self.append_missing(configured);
     }
 
     /// Lets the rules with this fingerprint start. Returns `false` if they were already accepted.
@@ -93,42 +116,11 @@ impl ConsumerRow {
         self.routing_entries().is_some_and(|rules| rules.is_empty())
     }
 
-    /// Returns `true` if all of these rules have started.
-    pub(super) fn has_id_rules(&self, rules: &Rules) -> bool {
-        self.routing_entries()
-            .is_some_and(|recorded| recorded.is_superset(rules))
-    }
-
-    /// Returns `true` if the recorded rules are unused, and `configured` has all of their sources. A source that it
-    /// lacks may belong to another process of the consumer, which would be left unable to claim.
-    pub(crate) fn is_replaceable_by(&self, configured: &Rules) -> bool {
-        let has_source = |old: &RoutingEntry| configured.iter().any(|new| same_source(new, old));
+    fn append_missing(&mut self, rules: &Rules) {
         let recorded = self.routing_entries().unwrap_or_default();
-        self.is_unused() && recorded.iter().all(has_source)
-    }
-
-    /// Returns `true` if no process has identified a message for this consumer.
-    pub(crate) fn is_unused(&self) -> bool {
-        self.items().is_some_and(|items| items.contains(&unused()))
-    }
-
-    pub(crate) fn set_unused(&mut self, is_unused: bool) {
-        match (self.is_unused(), is_unused) {
-            (false, true) => self.append(unused()),
-            (true, false) => self.remove(|item| *item == unused()),
-            _ => {}
+        for entry in rules.difference(&recorded) {
+            self.append(json!(entry));
         }
-    }
-
-    /// Removes all rules. A running process whose rules fit the next ones adds them again.
-    pub(crate) fn clear_id_rules(&mut self) {
-        self.remove(|item| RoutingEntry::deserialize(item).is_ok());
-    }
-
-    fn remove(&mut self, matches: impl Fn(&Value) -> bool) {
-        let mut items = self.items().unwrap_or_default();
-        items.retain(|item| !matches(item));
-        self.id_rules = Value::Array(items).to_string();
     }
 
     fn items(&self) -> Option<Vec<Value>> {
@@ -142,17 +134,12 @@ impl ConsumerRow {
     }
 }
 
-fn unused() -> Value {
-    json!({ "unused": true })
-}
-
 fn acceptance(fingerprint: &str) -> Value {
     json!({ "accepted": fingerprint })
 }
 
-/// Hashes a consumer's lines of the manifest. The record plays no part, so the result is the same after a restore.
-fn fingerprint(configured: &Rules) -> String {
-    let lines = String::from_iter(configured.iter().map(|entry| entry.to_string() + "\n"));
+fn fingerprint(lines: impl IntoIterator<Item = impl fmt::Display>) -> String {
+    let lines = String::from_iter(lines.into_iter().map(|line| format!("{line}\n")));
     let digest = Sha256::digest(lines);
     let bytes = digest.iter().take(FINGERPRINT_DIGITS / 2);
     let number = bytes.fold(0_u64, |number, byte| number << 8 | u64::from(*byte));
@@ -204,13 +191,6 @@ fn type_of(entry: &RoutingEntry) -> Option<&str> {
 }
 
 impl IdChange {
-    /// Returns `true` if every message keeps its id, and only the place of its creation time changes.
-    pub(crate) fn is_only_of_time(&self) -> bool {
-        let untimed =
-            |rules: &Rules| Rules::from_iter(rules.iter().map(RoutingEntry::without_time));
-        untimed(&self.recorded) == untimed(&self.configured)
-    }
-
     /// Names the settings that would keep the recorded ids, if they may have been defaults that nobody wrote down.
     fn remedies(&self) -> BTreeSet<String> {
         let mut remedies = BTreeSet::new();
@@ -263,21 +243,39 @@ impl fmt::Display for IdChange {
         for entry in &self.configured {
             write!(f, "\n    configured: {entry}")?;
         }
-        if let Some(process) = &self.held_by {
-            write!(
-                f,
-                "\n  the recorded rules are unused, so you can also stop the process `{process}` and start again; after \
-                 a crash, it counts as running until it has missed three reports, and for at least 30 seconds"
-            )?;
-        }
         for remedy in self.remedies() {
             write!(f, "\n  {remedy}")?;
         }
+        match &self.usage {
+            Usage::Used | Usage::Unused => {}
+            Usage::Unknown(error) => write!(
+                f,
+                "\n  it is unknown whether the recorded rules were used: {error}"
+            )?,
+            Usage::Running(process) => write!(
+                f,
+                "\n  the process `{process}` is running with the recorded rules; after a crash, it counts as running \
+                 until it has missed three reports, and for at least 30 seconds"
+            )?,
+        }
+        if let Usage::Running(_) | Usage::Unused = self.usage {
+            write!(
+                f,
+                "\n  no message has an id under the recorded rules yet, so stop every process that has them, and start \
+                 with this line in the builder:\
+                 \n    .accept_ids({consumer:?}, {:?})\
+                 \n  if a process must keep the recorded rules, accept both instead:",
+                self.of_change
+            )?;
+        } else {
+            f.write_str(
+                "\n  either restore the recorded rules, or accept the change and start again:",
+            )?;
+        }
         write!(
             f,
-            "\n  either restore the recorded rules, or accept the change and start again:\
-             \n    inbox consumers accept-ids {consumer} {}",
-            self.fingerprint
+            "\n    inbox consumers accept-ids {consumer} {}",
+            self.of_rules
         )
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn enqueue<Db: InboxDatabase>(
             // The prefetch bounds these tasks, and the shutdown waits for their slots.
             spawn(ack_ignored(Arc::clone(&dispatcher.cx), job));
         } else {
-            dispatcher.submit_new(job);
+            dispatcher.submit(job);
         }
     }
 }

@@ -10,14 +10,13 @@ use indexmap::IndexMap;
 
 use super::partitions;
 use super::relay::{DeclaredRelay, subscribe};
-use super::reports::ProcessReport;
-use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
+use super::usage::usage;
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{
-    ConsumerRow, DeadLetterReason, Destinations, Filter, InboxDatabase, Owner, RecordedRetention,
-    ReportRows, Standbys, period_start,
+    ConsumerRow, Destinations, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
 };
-use crate::dispatch::IdChange;
+use crate::dispatch::{IdChange, Usage};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
@@ -37,8 +36,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct Declared {
     id_rules: BTreeSet<RoutingEntry>,
-    /// Whether the id rules count as used from the start.
-    is_final: bool,
+    /// The fingerprints of the changes that the builder accepts.
+    accepted: Vec<String>,
     retention: RecordedRetention,
     standbys: Standbys,
     /// Whether the handlers have `created_at`.
@@ -71,7 +70,7 @@ pub(crate) struct ConsumerRecords {
 impl ConsumerRecords {
     pub(crate) fn new(
         table: BTreeSet<RoutingEntry>,
-        has_final_id_rules: bool,
+        accepted_ids: Vec<(String, String)>,
         retention: &Retention,
         standbys: &Standbys,
         has_publisher: bool,
@@ -95,7 +94,10 @@ impl ConsumerRecords {
         }
         for declared in all.values_mut() {
             declared.standbys.clone_from(standbys);
-            declared.is_final = has_final_id_rules;
+        }
+        for (consumer, fingerprint) in accepted_ids {
+            all.entry(consumer)
+                .and_modify(|it| it.accepted.push(fingerprint));
         }
         Self {
             by_name: all,
@@ -108,8 +110,7 @@ impl ConsumerRecords {
         }
     }
 
-    /// Writes the records at startup, unless an id rule has changed after its first use and no operator has accepted
-    /// that.
+    /// Writes the records at startup, unless an id rule has changed and nobody has accepted that.
     ///
     /// Returns the records as they were before this process wrote them.
     pub(crate) async fn register<Db: InboxDatabase>(
@@ -117,17 +118,14 @@ impl ConsumerRecords {
         cx: &Context<Db>,
     ) -> Result<Vec<ConsumerRow>, NotRegistered> {
         let mut rows = cx.consumer_records().await?;
-        if let Err(NotRegistered::IdsChanged(_)) = self.check_ids(&rows) {
-            self.replace_unused(cx, &rows).boxed().await?;
-            rows = cx.consumer_records().await?;
-        }
-        self.check_ids(&rows)?;
+        let accepted = self.check_ids(cx, &rows).boxed().await?;
         // Relays must know these consumers before this process publishes a message for them.
         subscribe(cx, &self.local).boxed().await?;
         // Other processes must know about the standbys before this one commits a message.
-        let can_wait = self.by_name.values().all(|it| it.standbys.is_empty())
+        let can_wait = accepted.is_empty()
+            && self.by_name.values().all(|it| it.standbys.is_empty())
             && self.relay.as_ref().is_none_or(|it| it.standbys.is_empty());
-        match self.write(cx, &mut rows, true).await {
+        match self.write(cx, &mut rows, Some(&accepted)).await {
             Ok(()) => self.is_written = true,
             // On SQLite, any long transaction in another process causes this, and it must not prevent startup.
             Err(error) if can_wait && Db::classify(&error) == ErrorClass::Transient => {
@@ -136,7 +134,10 @@ impl ConsumerRecords {
             Err(error) => return Err(error.into()),
         }
         // Another process may have recorded other rules in the meantime.
-        self.check_ids(&rows)?;
+        let unwritten = self.check_ids(cx, &rows).boxed().await?;
+        if !unwritten.is_empty() {
+            return Err(NotRegistered::IdsChanged(unwritten));
+        }
         for row in &rows {
             if let Some(declared) = self.by_name.get(&row.name) {
                 declared.warn_of_longer_retention(row);
@@ -153,82 +154,28 @@ impl ConsumerRecords {
         Ok(rows)
     }
 
-    /// Removes the changed id rules, if all of them are unused and no running process has reported them. The consumer
-    /// then starts like a new one.
-    ///
-    /// The reports only keep a deploy from stopping the version that is running. Safety does not depend on them,
-    /// because a process checks its rules again before their first use.
-    async fn replace_unused<Db: InboxDatabase>(
+    /// Returns the changes to id rules that the builder accepts, and fails if there are others.
+    async fn check_ids<Db: InboxDatabase>(
         &self,
         cx: &Context<Db>,
         rows: &[ConsumerRow],
-    ) -> Result<(), NotRegistered> {
-        let changed = rows.iter().filter_map(|row| {
-            let declared = self.by_name.get(&row.name)?;
-            Some((row, declared, row.id_change(&declared.id_rules)?))
-        });
-        let mut changed = Vec::from_iter(changed);
-        let is_replaceable = |(row, declared, _): &(&ConsumerRow, &Declared, _)| {
-            row.is_replaceable_by(&declared.id_rules)
-        };
-        if !changed.iter().all(is_replaceable) {
-            return Ok(());
-        }
-        let running = running_processes(cx).await?;
-        for (row, _, change) in &mut changed {
-            let has_rules = |it: &&ProcessReport| {
-                it.subscriptions
-                    .iter()
-                    .any(|(one, _)| one.consumer == row.name)
-            };
-            change.held_by = running.iter().find(has_rules).map(|it| it.process.clone());
-        }
-        if changed.iter().any(|(.., change)| change.held_by.is_some()) {
-            let changes = changed.into_iter().map(|(.., change)| change);
-            return Err(NotRegistered::IdsChanged(changes.collect()));
-        }
-        let _turn = cx.write_permit().await;
-        let mut session = cx.open_session().await?;
-        let replacing = async {
-            session.begin(&cx.begin).await?;
-            let mut replaced = Vec::new();
-            for (row, _, change) in &changed {
-                let mut row = session.consumers().locked(&row.name).await?;
-                // Claims can also be imported.
-                let has_claims = row.watermark.is_some()
-                    || session.consumers().newest_claim(&row.name).await?.is_some();
-                // A forced replay would claim such a dead letter under the id that the old rules gave it.
-                let untimed = Filter::new()
-                    .consumer(&row.name)
-                    .reason(DeadLetterReason::InvalidCreatedAt);
-                let has_old_ids =
-                    !change.is_only_of_time() && session.dead_letters().count(&untimed).await? > 0;
-                if row.is_unused() && !has_claims && !has_old_ids {
-                    row.clear_id_rules();
-                    session.consumers().update(&row).await?;
-                    replaced.push(row.name);
-                }
-            }
-            session.commit().await?;
-            session.release().await;
-            for consumer in replaced {
-                tracing::info!(consumer, "replaced id rules that were never used");
-            }
-            Ok(())
-        };
-        let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
-        Ok(with_timeout(limit, "replacing the id rules", replacing).await?)
-    }
-
-    fn check_ids(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
+    ) -> Result<Vec<IdChange>, NotRegistered> {
         let untimed = self.untimed(rows);
         if !untimed.is_empty() {
             return Err(NotRegistered::Untimed(untimed.into_values().collect()));
         }
-        let changes = self.id_changes(rows);
-        match changes.is_empty() {
-            true => Ok(()),
-            false => Err(NotRegistered::IdsChanged(changes)),
+        let (mut accepted, mut refused) = (Vec::new(), Vec::new());
+        for (row, declared, mut change) in self.id_changes(rows) {
+            change.usage = usage(cx, row).await;
+            if change.usage == Usage::Unused && declared.accepted.contains(&change.of_change) {
+                accepted.push(change);
+            } else {
+                refused.push(change);
+            }
+        }
+        match refused.is_empty() {
+            true => Ok(accepted),
+            false => Err(NotRegistered::IdsChanged(refused)),
         }
     }
 
@@ -286,9 +233,15 @@ impl ConsumerRecords {
         }
     }
 
-    fn id_changes(&self, rows: &[ConsumerRow]) -> Vec<IdChange> {
-        let change = |row: &ConsumerRow| row.id_change(&self.by_name.get(&row.name)?.id_rules);
-        rows.iter().filter_map(change).collect()
+    fn id_changes<'s>(
+        &'s self,
+        rows: &'s [ConsumerRow],
+    ) -> Vec<(&'s ConsumerRow, &'s Declared, IdChange)> {
+        let changes = rows.iter().filter_map(|row| {
+            let declared = self.by_name.get(&row.name)?;
+            Some((row, declared, row.id_change(&declared.id_rules)?))
+        });
+        changes.collect()
     }
 
     /// Refreshes the records until shutdown.
@@ -302,8 +255,8 @@ impl ConsumerRecords {
                 };
                 tokio::time::sleep(interval).await;
                 let mut rows = cx.consumer_records().await?;
-                // This happens if an older backup is restored while the process runs.
-                for change in self.id_changes(&rows) {
+                // This happens if an older backup is restored, or another version has replaced the rules.
+                for (.., change) in self.id_changes(&rows) {
                     tracing::error!("{change}");
                 }
                 let mut untimed = self.untimed(&rows);
@@ -312,7 +265,7 @@ impl ConsumerRecords {
                     update_alert(&cx.monitor, name, AlertKind::CreatedAtMissing, detail);
                 }
                 subscribe(&cx, &self.local).boxed().await?;
-                self.write(&cx, &mut rows, false).await?;
+                self.write(&cx, &mut rows, None).await?;
                 self.create_partitions(&cx, &rows).await;
                 Ok::<_, sqlx::Error>(())
             };
@@ -328,12 +281,15 @@ impl ConsumerRecords {
     }
 
     /// Updates the records that are not up to date. Replaces `rows` with the rows that it read under lock.
+    ///
+    /// At startup, `accepted` has the changes to id rules that the builder accepts.
     async fn write<Db: InboxDatabase>(
         &self,
         cx: &Context<Db>,
         rows: &mut Vec<ConsumerRow>,
-        is_starting: bool,
+        accepted: Option<&[IdChange]>,
     ) -> sqlx::Result<()> {
+        let (is_starting, accepted) = (accepted.is_some(), accepted.unwrap_or_default());
         if let Some(relay) = &self.relay {
             let recorded = relay.write(cx).await?;
             if is_starting {
@@ -344,7 +300,7 @@ impl ConsumerRecords {
             let mut rows = rows.iter();
             rows.any(|row| row.name == *name && declared.merged_into(row) == *row)
         };
-        if self.by_name.iter().all(is_current) {
+        if accepted.is_empty() && self.by_name.iter().all(is_current) {
             return Ok(());
         }
         let _turn = cx.write_permit().await;
@@ -359,9 +315,11 @@ impl ConsumerRecords {
             *rows = table.all().await?;
             for row in &mut *rows {
                 if let Some(declared) = self.by_name.get(&row.name) {
+                    let is_new = declared.replace_id_rules(row, accepted) || row.has_no_id_rules();
                     table.update(&declared.merged_into(row)).await?;
                     // A process that is already running may have uncommitted claims.
                     if is_starting
+                        && is_new
                         && let Some(from) = declared.first_partition(row)
                         && table.newest_claim(&row.name).await?.is_none()
                     {
@@ -380,11 +338,26 @@ impl ConsumerRecords {
 }
 
 impl Declared {
-    /// Returns where the partitions begin, if the consumer is to be partitioned and has never run.
+    /// Applies the consumer's accepted change, unless its record has changed since the check. Returns `true` if it did.
+    fn replace_id_rules(&self, row: &mut ConsumerRow, accepted: &[IdChange]) -> bool {
+        let is_accepted = |it: &IdChange| accepted.iter().any(|one| one.of_change == it.of_change);
+        let Some(change) = row.id_change(&self.id_rules).filter(is_accepted) else {
+            return false;
+        };
+        row.replace_id_rules(&change, &self.id_rules);
+        tracing::info!(
+            consumer = row.name,
+            "replacing id rules that were never used"
+        );
+        true
+    }
+
+    /// Returns where the partitions of a new consumer begin, if it is to be partitioned.
     fn first_partition(&self, row: &ConsumerRow) -> Option<SystemTime> {
-        let is_new = row.partitioned_from.is_none() && row.has_no_id_rules();
         let oldest = SystemTime::now().checked_sub(self.retention.processed?);
-        let period = self.partition_period.filter(|_| is_new)?;
+        let period = self
+            .partition_period
+            .filter(|_| row.partitioned_from.is_none())?;
         Some(period_start(oldest.unwrap_or(UNIX_EPOCH), period))
     }
 
@@ -407,33 +380,9 @@ impl Declared {
         if !self.standbys.is_empty() {
             merged.standbys = Some(merged.standbys.unwrap_or_default().union(&self.standbys));
         }
-        if row.has_no_id_rules() && !self.id_rules.is_empty() {
-            merged.set_unused(!self.is_final);
-        }
         merged.add_id_rules(&self.id_rules);
         merged
     }
-}
-
-async fn running_processes<Db: InboxDatabase>(
-    cx: &Context<Db>,
-) -> sqlx::Result<Vec<ProcessReport>> {
-    let reading = read(
-        &cx.pool,
-        cx.session_config.statements(),
-        |conn, statements| {
-            Box::pin(async move {
-                let now = Db::now(conn).await?;
-                let mut rows = ReportRows::<Db>::new(conn, *statements);
-                let reports = rows.all::<ProcessReport>(u32::MAX).await?.into_iter();
-                Ok(reports
-                    .filter(|it| it.is_running(now))
-                    .map(|it| it.report)
-                    .collect())
-            })
-        },
-    );
-    with_timeout(STATEMENT_LIMIT, "reading the reports", reading).await
 }
 
 /// Warns if the recorded retention is longer. Another process may still need it, so only an operator can shorten it.

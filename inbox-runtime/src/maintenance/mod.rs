@@ -15,6 +15,7 @@ mod relay;
 pub(crate) mod reporter;
 pub(crate) mod reports;
 mod snapshot;
+mod usage;
 
 pub(crate) use broker_name::{BrokerName, is_same_queue};
 pub(crate) use consumers::{ConsumerRecords, NotRegistered};

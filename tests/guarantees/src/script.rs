@@ -244,7 +244,6 @@ impl Stage {
     ) -> Self {
         let broker = MemoryBroker::new();
         let builder = Inbox::builder(pool.clone())
-            .final_id_rules()
             .source("orders", broker.queue("orders"))
             .serve(handler)
             .state(script.clone())

@@ -141,7 +141,6 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
     let source = Prepared::of(messages);
     let acks = Arc::clone(&source.acks);
     let inbox = Inbox::builder(pool.clone())
-        .final_id_rules()
         .report_interval(None)
         .source("orders", source)
         .register(charge::handler())

@@ -8,13 +8,14 @@ use super::standbys::Standbys;
 use crate::db::driver::dialect::{Dialect, as_micros, time_literal};
 use crate::db::driver::query::Query;
 use crate::db::driver::table_names::TableNames;
+use crate::db::values::dead_letter::DeadLetterReason::{InvalidId, InvalidTenant};
 use crate::db::values::periods::Periods;
 
 /// A row of the consumers table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ConsumerRow {
     pub(crate) name: String,
-    /// A JSON array with the id rules that have started, and the changes that operators have accepted.
+    /// A JSON array with the id rules that have started, and the changes that were accepted.
     pub(crate) id_rules: String,
     pub(crate) retention: RecordedRetention,
     /// The claim of a message that was created before this time may have been purged. It never decreases.
@@ -42,7 +43,7 @@ pub(crate) struct RecordedRetention {
 pub(crate) struct ConsumerRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
     table: &'c str,
-    claims: &'c str,
+    tables: &'c TableNames,
 }
 
 impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
@@ -54,7 +55,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         Self {
             conn,
             table: &tables.consumers,
-            claims: &tables.processed,
+            tables,
         }
     }
 
@@ -145,10 +146,34 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         let select = Query::<Db>::new(format!(
             "SELECT {} FROM {} WHERE consumer_name = $1 AND received_at IS NOT NULL",
             Db::epoch_microseconds("max(received_at)"),
-            self.claims,
+            self.tables.processed,
         ));
         let row = select.uncached().id(name).one(self.conn).await?;
         row.optional_time(0)
+    }
+
+    /// Returns `true` if a claim, a step, a message or a dead letter has a valid id of the consumer.
+    pub(crate) async fn has_ids(&mut self, row: &ConsumerRow) -> sqlx::Result<bool> {
+        let (tables, is_partitioned) = (self.tables, row.partitioned_from.is_some());
+        let is_valid =
+            format!("message_id IS NOT NULL AND reason NOT IN ('{InvalidId}', '{InvalidTenant}')");
+        // The claims come first, because they have an index for this, and nearly always end the search.
+        let mut searches = vec![(&tables.processed, "received_at IS NOT NULL")];
+        searches.extend(is_partitioned.then_some((&tables.partitioned, "TRUE")));
+        searches.extend([
+            (&tables.steps, "TRUE"),
+            (&tables.messages, "message_id IS NOT NULL"),
+            (&tables.dead_letters, &is_valid),
+        ]);
+        for (table, condition) in searches {
+            let select =
+                format!("SELECT 1 FROM {table} WHERE consumer_name = $1 AND {condition} LIMIT 1");
+            let select = Query::<Db>::new(select).uncached().id(&*row.name);
+            if select.optional(self.conn).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Sets or raises the creation time from which a consumer's claims are partitioned.

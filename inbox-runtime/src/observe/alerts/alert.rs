@@ -120,7 +120,7 @@ pub enum AlertKind {
     /// A consumer's claims are partitioned, but its handlers in this process have no `created_at`.
     CreatedAtMissing,
 
-    /// Fault: a claim failed because of the schema, the privileges, the session's settings or replaced id rules.
+    /// Fault: a claim failed because of the schema, the privileges or the session's settings.
     ClaimFailed,
     /// Fault: a claim found no partition for its message's creation time.
     ClaimWithoutPartition,

@@ -111,7 +111,7 @@ on_each_database!(
                 }
             }
         };
-        let inbox = Inbox::builder(pool).final_id_rules();
+        let inbox = Inbox::builder(pool);
         let inbox = match &orders.kafka {
             Some(brokers) => inbox.source("orders", quick(brokers, &orders.queue, &orders.queue)),
             None => inbox.source("orders", broker.queue(&orders.queue)),

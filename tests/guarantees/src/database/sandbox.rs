@@ -72,11 +72,8 @@ pub(super) const LEDGER: &str = "
 /// Inboxes and messages.
 impl<Db: TestDatabase> Sandbox<Db> {
     /// Returns a builder without a source.
-    ///
-    /// Its id rules count as used from the start. Otherwise, a fault that a test injects into the first message could
-    /// hit the transaction that records their first use.
     pub fn builder(&self) -> InboxBuilder<Db> {
-        Inbox::builder(self.pool.clone()).final_id_rules()
+        Inbox::builder(self.pool.clone())
     }
 
     /// Returns a builder whose source `orders` receives the messages of [`publish`](Self::publish).
@@ -86,9 +83,7 @@ impl<Db: TestDatabase> Sandbox<Db> {
 
     /// Like [`inbox`](Self::inbox), with another pool, such as one that connects through a proxy.
     pub fn inbox_on(&self, pool: Pool<Db>) -> InboxBuilder<Db> {
-        Inbox::builder(pool)
-            .final_id_rules()
-            .source(ORDERS, self.broker.queue(ORDERS))
+        Inbox::builder(pool).source(ORDERS, self.broker.queue(ORDERS))
     }
 
     /// Like [`inbox`](Self::inbox), with a source that has only these capabilities.

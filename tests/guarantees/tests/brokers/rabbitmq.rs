@@ -534,7 +534,7 @@ async fn lost_commits_and_outages<Db: Proxied, H: Handler<Db = Db>>(handler: H) 
         .acquire_timeout(Duration::from_secs(1))
         .connect_lazy_with(options);
     let runs = Runs::new();
-    let builder = Inbox::builder(pool).final_id_rules().serve(handler);
+    let builder = Inbox::builder(pool).serve(handler);
     let (builder, record) = recorded(builder, &runs, queue.source());
     let running = builder.concurrency(1).start().await;
     proxy.at_commits(&[AtCommit::CutBefore; 4]);

@@ -107,7 +107,6 @@ impl Site {
         let router = eu.router().merge(us.router());
         let clerk = Arc::<Clerk>::default();
         let inbox = Inbox::builder(pool)
-            .final_id_rules()
             .source("eu", eu)
             .source("us", us)
             .register(inline::handler())

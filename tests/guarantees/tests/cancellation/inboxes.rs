@@ -194,7 +194,6 @@ async fn inbox<Db: TestDatabase>(
         .first_delay(Duration::from_millis(2))
         .max_delay(Duration::from_millis(10));
     let builder = Inbox::builder(pool.clone())
-        .final_id_rules()
         .source("orders", broker.queue(queue))
         .concurrency(concurrency)
         .prefetch(20)

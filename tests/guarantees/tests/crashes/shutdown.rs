@@ -258,7 +258,6 @@ mod statements_on_mysql {
                 let broker = MemoryBroker::new();
                 broker.publish("orders", order("m-1"));
                 let inbox = Inbox::builder(pool)
-                    .final_id_rules()
                     .source("orders", broker.queue("orders"))
                     .register(sleep_on_the_server::handler())
                     .concurrency(1)

@@ -41,7 +41,6 @@ on_each_database!(
 
     pub(super) fn builder(pool: &Pool<Db>, script: Script) -> InboxBuilder<Db> {
         Inbox::builder(pool.clone())
-            .final_id_rules()
             .register(charge::handler())
             .state(script)
     }
@@ -95,9 +94,7 @@ on_each_database!(
             .pause(Duration::from_millis(10))
             .interval(Duration::from_secs(1));
         let start = async || {
-            let builder = Inbox::builder(sandbox.another_pool(6).await)
-                .final_id_rules()
-                .register(book::handler());
+            let builder = Inbox::builder(sandbox.another_pool(6).await).register(book::handler());
             let inbox = builder
                 .retention(Retention::default().purge(purge))
                 .build()

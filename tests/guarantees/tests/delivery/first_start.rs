@@ -1,14 +1,14 @@
-//! The first start reports everything that is wrong with a foreign format, and the second one processes it.
+//! The first start reports everything that is wrong with a foreign format, and one line accepts the correction.
 
 use std::time::Duration;
 
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill, eventually,
-    from_orders, on_each_database, order,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, from_orders,
+    on_each_database, order, with_offered_lines,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
-use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::config::BuildError;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, SourceConfig, Tx,
     inbox_handler,
@@ -21,12 +21,13 @@ fn foreign(id: &str) -> Envelope {
         .header("x-id", id.to_owned())
 }
 
-async fn until_replaced(running: &Running) {
-    eventually("the alert about replaced rules", || async {
-        let alerts = running.monitor().health().alerts;
-        alerts.iter().any(|it| it.detail.contains("replaced them"))
-    })
-    .await;
+async fn refusal<Db: TestDatabase>(builder: InboxBuilder<Db>) -> BuildError {
+    builder.build().await.unwrap_err()
+}
+
+/// Adds the line that a start without it offers.
+async fn accepting<Db: TestDatabase>(builder: impl Fn() -> InboxBuilder<Db>) -> InboxBuilder<Db> {
+    with_offered_lines(builder(), &refusal(builder()).await)
 }
 
 #[inbox_handler(
@@ -83,46 +84,32 @@ async fn an_unroutable_message_reports_all_its_problems_and_only_the_names_that_
     assert_eq!(causes.unwrap().len(), 1, "names are not part of a cause");
 }
 
-#[inbox_handler(consumer = "billing", created_at = "header:x-a")]
-async fn timed_by_a(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+#[inbox_handler(consumer = "billing")]
+async fn nothing(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     Ok(())
 }
 
-#[inbox_handler(consumer = "billing", created_at = "header:x-b")]
-async fn timed_by_b(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
-    Ok(())
-}
-
-/// The first process has not reported yet, and an inbox that only serves `process` never does.
 #[tokio::test]
-async fn the_unused_rules_of_another_source_are_not_replaced() {
+async fn a_line_that_is_left_behind_accepts_no_later_change() {
     let sandbox = Sqlite::fresh(6).await;
-    let build = |source, id| {
-        let config = SourceConfig::without_broker().id(Place::header(id));
-        let builder = Inbox::builder(sandbox.pool.clone()).source(source, config);
-        builder.register(timed_by_a::handler()).build()
+    let reading = |header| {
+        let source = SourceConfig::without_broker().id(Place::header(header));
+        let builder = sandbox.builder().source("orders", source);
+        builder.register(nothing::handler())
     };
-    let _api = build("api", "x-id").await.unwrap();
-    let refused = build("queue", "x-other").await.unwrap_err().to_string();
-    assert!(refused.contains("accept-ids"), "{refused}");
-}
+    reading("x-a").build().await.unwrap();
+    let offer = refusal(reading("x-b")).await;
+    let with_line = |header| with_offered_lines(reading(header), &offer);
+    refusal(with_line("x-c")).await;
+    for _restart in 0..2 {
+        with_line("x-b").build().await.unwrap();
+    }
+    refusal(with_line("x-c")).await;
 
-/// A forced replay would claim the old id, and a redelivery the new one.
-#[tokio::test]
-async fn a_dead_letter_with_an_id_lets_only_the_creation_time_change() {
-    let sandbox = Sqlite::fresh(6).await;
-    let build = |id, handler: HandlerFn<Sqlite>| {
-        let config = SourceConfig::without_broker().id(Place::header(id));
-        let builder = Inbox::builder(sandbox.pool.clone()).source("orders", config);
-        builder.register(handler).build()
-    };
-    let first = build("x-id", timed_by_a::handler()).await.unwrap();
-    let outcome = first.process(from_orders(foreign("m-1"))).await;
-    assert!(matches!(outcome, Ok(Outcome::Unroutable(_))), "{outcome:?}");
-
-    let refused = build("x-other", timed_by_b::handler()).await.unwrap_err();
-    assert!(refused.to_string().contains("accept-ids"), "{refused}");
-    build("x-id", timed_by_b::handler()).await.unwrap();
+    // The replaced rules are gone, so a rollback is a change too. After that, so is the same deploy.
+    refusal(with_line("x-a")).await;
+    accepting(|| reading("x-a")).await.build().await.unwrap();
+    refusal(with_line("x-b")).await;
 }
 
 on_each_database!(
@@ -136,7 +123,6 @@ on_each_database!(
         Ok(())
     }
 
-    /// Unlike the sandbox's builders, this leaves the id rules unused until the first message.
     fn reading(sandbox: &Sandbox<Db>, id: Place) -> InboxBuilder<Db> {
         let source = SourceConfig::new(sandbox.broker.queue("orders"));
         let source = source.id(id).message_type(Place::header("x-event"));
@@ -145,7 +131,7 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn unused_rules_are_replaced_once_their_process_has_stopped_and_used_ones_never() {
+    async fn the_offered_line_corrects_a_wrong_guess_once_its_process_has_stopped() {
         let sandbox = Db::fresh(10).await;
         let (wrong, right) = (
             || reading(&sandbox, Place::IdProperty),
@@ -159,11 +145,11 @@ on_each_database!(
         sandbox
             .until_count(1, "inbox_reports WHERE kind = 'process'")
             .await;
-        let refused = right().build().await.unwrap_err().to_string();
-        assert!(refused.contains("stop the process"), "{refused}");
+        let refused = refusal(accepting(right).await).await.to_string();
+        assert!(refused.contains("is running with the"), "{refused}");
         running.stop().await;
 
-        let running = right().concurrency(1).start().await;
+        let running = accepting(right).await.concurrency(1).start().await;
         let ids = ["m-2", "m-3", "m-4"];
         ids.into_iter().for_each(|id| sandbox.publish(foreign(id)));
         sandbox.until_acked().await;
@@ -177,10 +163,43 @@ on_each_database!(
         sandbox.until_count(4, "ledger").await;
         running.stop().await;
         assert_eq!(sandbox.ledger().await, ["m-2", "m-3", "m-4", "m-1"]);
+    }
 
-        sandbox.run("DELETE FROM inbox_processed_messages").await;
-        let refused = wrong().build().await.unwrap_err().to_string();
-        assert!(refused.contains("accept-ids"), "{refused}");
+    #[tokio::test]
+    async fn the_line_is_neither_offered_nor_accepted_once_a_row_has_an_id() {
+        let sandbox = Db::fresh(10).await;
+        reading(&sandbox, Place::IdProperty).build().await.unwrap();
+        let changed = || reading(&sandbox, Place::header("x-id"));
+        let offer = refusal(changed()).await;
+        let now = Db::in_seconds(0);
+        let letter = "dead_letters (consumer_name, message_id, entry_key, source, reason, failure, attempts, headers, \
+            payload)";
+        for (rows, values) in [
+            ("processed_messages (consumer_name, message_id)", ""),
+            (
+                "steps (consumer_name, message_id, step, leased_by, leased_until, written_at)",
+                &format!(", 'charge', 'a process', {now}, {now}"),
+            ),
+            (
+                "messages (consumer_name, message_id, source, headers, payload)",
+                ", 'orders', '{}', ''",
+            ),
+            (letter, ", 'k', 'orders', 'rejected', '', 1, '{}', ''"),
+        ] {
+            let table = rows.split(' ').next().unwrap();
+            let insert = format!("INSERT INTO inbox_{rows} VALUES ('billing', 'm-1'{values})");
+            sandbox.run(&insert).await;
+            let refused = refusal(with_offered_lines(changed(), &offer)).await;
+            assert!(!refused.to_string().contains(".accept_ids("), "{refused}");
+
+            let neighbor = format!("UPDATE inbox_{table} SET consumer_name = 'audit'");
+            sandbox.run(&neighbor).await;
+            assert_eq!(refusal(changed()).await, offer, "{table}");
+        }
+        // The purge has removed claims.
+        let purged = format!("UPDATE inbox_consumers SET watermark = {now}");
+        sandbox.run(&purged).await;
+        refusal(with_offered_lines(changed(), &offer)).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -203,52 +222,11 @@ on_each_database!(
         let source = source
             .id(Place::header("x-id"))
             .message_type(Place::header("x-event"));
-        let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", source);
+        let offer = refusal(reading(&sandbox, Place::header("x-id"))).await;
+        let inbox = with_offered_lines(sandbox.builder(), &offer).source("orders", source);
         let _running = inbox.register(charge::handler()).fast_polls().start().await;
         sandbox.until_count(30, "ledger").await;
         assert_eq!(sandbox.ledger().await, ids);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_process_whose_rules_were_replaced_claims_nothing_until_they_are_accepted() {
-        let sandbox = Db::fresh(10).await;
-        let old = || reading(&sandbox, Place::IdProperty).build();
-        let (unseen, message) = (old().await.unwrap(), foreign("new").id("old"));
-        let new = reading(&sandbox, Place::header("x-id"))
-            .build()
-            .await
-            .unwrap();
-        assert_eq!(
-            new.process(from_orders(message.clone())).await,
-            Ok(Outcome::Processed)
-        );
-
-        let (processor, running) = (unseen.processor(), Running::start(unseen));
-        sandbox.publish(foreign("other").id("held"));
-        until_replaced(&running).await;
-        let outcome = processor.process(from_orders(message)).await;
-        assert!(matches!(outcome, Ok(Outcome::Retry(_))), "{outcome:?}");
-        assert_eq!(sandbox.ledger().await, ["new"]);
-
-        accept_ids(&new.admin(), &old().await.unwrap_err()).await;
-        sandbox.until_acked().await;
-        assert_eq!(sandbox.ledger().await, ["new", "held"]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_shutdown_nacks_the_messages_that_wait_for_replaced_rules() {
-        let sandbox = Db::fresh(10).await;
-        let old = reading(&sandbox, Place::IdProperty).build().await.unwrap();
-        reading(&sandbox, Place::header("x-id"))
-            .build()
-            .await
-            .unwrap();
-        sandbox.publish(foreign("new").id("old"));
-        let running = Running::start(old);
-        until_replaced(&running).await;
-        running.stop().await;
-        assert_eq!(sandbox.broker.queue_state("orders").ready, 1);
-        assert_eq!(sandbox.ledger_total().await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -262,16 +240,5 @@ on_each_database!(
         sandbox.deliver(foreign("m-1")).await;
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(sandbox.count("_inbox_migrations").await, 1);
-    }
-
-    #[tokio::test]
-    async fn imported_claims_count_as_a_use() {
-        let sandbox = Db::fresh(10).await;
-        reading(&sandbox, Place::IdProperty).build().await.unwrap();
-        sandbox.run("INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing')").await;
-        reading(&sandbox, Place::header("x-id"))
-            .build()
-            .await
-            .unwrap_err();
     }
 );

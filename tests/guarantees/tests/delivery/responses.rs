@@ -53,7 +53,6 @@ impl Api {
         let url = format!("http://{}/payments", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
         let inbox = Inbox::builder(pool.clone())
-            .final_id_rules()
             .source("api", endpoint)
             .register(Shared(handler))
             .state(Arc::clone(&meeting))

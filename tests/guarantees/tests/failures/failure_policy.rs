@@ -159,7 +159,6 @@ on_each_database_tiered!(
         for broker in &brokers {
             let seen = Arc::clone(&claims);
             let inbox = Inbox::builder(sandbox.another_pool(6).await)
-                .final_id_rules()
                 .source(
                     "orders",
                     broker
@@ -546,7 +545,6 @@ on_each_database_tiered!(
             for number in 0..2 {
                 let pool = sandbox.another_pool(6).await;
                 let inbox = Inbox::builder(pool)
-                    .final_id_rules()
                     .source(
                         "orders",
                         sandbox
@@ -679,7 +677,6 @@ async fn an_unavailable_database_is_not_reported_healthy_when_the_intake_is_full
         ],
     );
     let running = Inbox::builder(database.pool(4))
-        .final_id_rules()
         .source(
             "orders",
             broker
@@ -921,7 +918,6 @@ where
         ],
     );
     let running = Inbox::builder(database.pool(4))
-        .final_id_rules()
         .source(
             "orders",
             sandbox

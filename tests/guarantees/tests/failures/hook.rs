@@ -63,7 +63,6 @@ on_each_database!(
         script: &Script,
     ) -> InboxBuilder<Db> {
         Inbox::builder(pool.clone())
-            .final_id_rules()
             .register(handler.dead_letter_hook(mark_failed))
             .circuit_breaker(None)
             .state(script.clone())

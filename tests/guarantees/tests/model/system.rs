@@ -70,7 +70,6 @@ impl<Db: TestDatabase> System<Db> {
         inbox_runtime::migrate(pool).await.unwrap();
         let broker = MemoryBroker::new();
         let relay = Inbox::builder(separate(pool))
-            .final_id_rules()
             .relay(broker.clone())
             .retention(Retention::default().purge(None))
             .poll_interval(POLL_INTERVAL)
@@ -530,7 +529,6 @@ impl<Db: TestDatabase> System<Db> {
             spec = spec.isolation(Isolation::RepeatableRead);
         }
         let mut builder = Inbox::builder(pool)
-            .final_id_rules()
             .circuit_breaker(None)
             .concurrency(workers::<Db>(2))
             .retention(retention)

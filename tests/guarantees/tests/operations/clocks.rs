@@ -34,7 +34,7 @@ on_each_database_tiered!(
     impl Billing for Db {
         fn inbox(sandbox: &Sandbox<Self>, pool: Pool<Self>) -> InboxBuilder<Self> {
             let without_delays = inbox_runtime::adapter::Capabilities::new();
-            Inbox::builder(pool).final_id_rules()
+            Inbox::builder(pool)
                 .source("orders", sandbox.broker.queue("orders").with_capabilities(without_delays))
                 .register(charge::handler())
                 .poll_interval(Duration::from_millis(50))

@@ -8,9 +8,7 @@ use sqlx::postgres::PgConnectOptions;
 use sqlx::{MySql, PgPool, Pool, Postgres, Sqlite};
 
 async fn assert_refused<Db: TestDatabase>(pool: &Pool<Db>, durability: Durability, remedy: &str) {
-    let builder = Inbox::builder(pool.clone())
-        .final_id_rules()
-        .relay(MemoryBroker::new());
+    let builder = Inbox::builder(pool.clone()).relay(MemoryBroker::new());
     let refused = builder.durability(durability).build().await.unwrap_err();
     assert!(refused.to_string().contains(remedy), "{refused}");
 }

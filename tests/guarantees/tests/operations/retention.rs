@@ -429,9 +429,7 @@ on_each_database!(
             .serve(charge::handler())
             .retention(Retention::from(31 * DAY).stored(31 * DAY).purge(None));
         let billing = billing.build().await.unwrap();
-        let neighbor = Inbox::builder(pool.clone())
-            .final_id_rules()
-            .register(ship::handler());
+        let neighbor = Inbox::builder(pool.clone()).register(ship::handler());
         let neighbor = neighbor
             .retention(Retention::default().purge(EAGER()))
             .build()
@@ -491,7 +489,6 @@ on_each_database!(
         let pool = &sandbox.pool;
         let deploy = async |days: u32| {
             let builder = Inbox::builder(pool.clone())
-                .final_id_rules()
                 .register(charge::handler())
                 .register(ship::handler());
             builder.retention(days * DAY).build().await.unwrap().admin()
@@ -601,7 +598,6 @@ on_each_database!(
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
         let admin = Inbox::builder(pool.clone())
-            .final_id_rules()
             .register(charge::handler())
             .build()
             .await
@@ -654,7 +650,6 @@ on_each_database!(
         let sandbox = Db::fresh(6).await;
         let pool = &sandbox.pool;
         let admin = Inbox::builder(pool.clone())
-            .final_id_rules()
             .register(charge::handler())
             .build()
             .await

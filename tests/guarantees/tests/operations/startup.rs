@@ -554,7 +554,6 @@ mod sqlite_only {
                 .unwrap();
             let broker = MemoryBroker::new();
             let refused = Inbox::builder(pool)
-                .final_id_rules()
                 .source("orders", broker.queue("orders"))
                 .serve(sqlite::charge::handler())
                 .migrate_on_start()
@@ -583,7 +582,6 @@ mod sqlite_only {
         migrate(&pool).await.unwrap();
         let broker = MemoryBroker::new();
         Inbox::builder(pool)
-            .final_id_rules()
             .source("orders", broker.queue("orders"))
             .serve(sqlite::charge::handler())
             .build()
@@ -637,7 +635,6 @@ mod mysql_only {
     async fn refusal(pool: &Pool<MySql>) -> BuildError {
         let broker = MemoryBroker::new();
         Inbox::builder(pool.clone())
-            .final_id_rules()
             .source("orders", broker.queue("orders"))
             .serve(mysql::charge::handler())
             .build()

@@ -49,7 +49,6 @@ impl<Db: TestDatabase> Producer<Db> {
             .first_delay(POLL / 5)
             .max_delay(2 * POLL);
         Inbox::builder(self.sandbox.lazy_pool(8))
-            .final_id_rules()
             .poll_interval(POLL)
             .retry(retry)
     }

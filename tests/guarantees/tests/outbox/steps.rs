@@ -202,7 +202,6 @@ on_each_database_tiered!(
         let copies = inbox_runtime::brokers::memory::MemoryBroker::new();
         copies.publish("orders", order("m-1"));
         let other = inbox_runtime::Inbox::builder(producer.sandbox.another_pool(5).await)
-            .final_id_rules()
             .source("orders", copies.queue("orders"));
         let second = other
             .register(charge::handler())

@@ -93,7 +93,6 @@ impl<Db: TestDatabase> Fleet<Db> {
     pub(crate) fn builder_on(&self, pool: Pool<Db>, spec: HandlerSpec) -> InboxBuilder<Db> {
         let retry = RetryPolicy::default().first_delay(POLL / 5);
         Inbox::builder(pool)
-            .final_id_rules()
             .register(self.clerk.handler::<Db>(spec))
             .lease(HOUR)
             .poll_interval(POLL)

@@ -81,7 +81,6 @@ fn pool(options: PgConnectOptions) -> PgPool {
 
 fn builder(pool: PgPool) -> InboxBuilder<Postgres> {
     Inbox::builder(pool)
-        .final_id_rules()
         .concurrency(CLIENTS as usize - 1)
         .fast_retries()
 }
@@ -596,7 +595,6 @@ async fn a_local_message_is_delivered() {
     let sandbox = Postgres::fresh(2).await;
     let neighbors = Neighbors::start(&sandbox).await;
     let running = Inbox::builder(pool(through_pooler(&sandbox)))
-        .final_id_rules()
         .behind_transaction_pooler()
         .fast_polls()
         .source("orders", SourceConfig::local())

@@ -175,9 +175,7 @@ async fn calls_leave_a_connection_to_the_application_and_dead_sessions_fail_only
     let pool = PgPoolOptions::new()
         .max_connections(4)
         .connect_lazy_with(options);
-    let builder = Inbox::builder(pool.clone())
-        .final_id_rules()
-        .register(meet_and_use_pool::handler());
+    let builder = Inbox::builder(pool.clone()).register(meet_and_use_pool::handler());
     let builder = builder.state((Arc::new(Barrier::new(3)), pool.clone()));
     let inbox = builder.concurrency(3).build().await.unwrap();
     process_all(inbox.processor(), ids(12)).await;
@@ -196,9 +194,7 @@ async fn a_call_costs_two_round_trips_and_its_session_is_reset_when_the_inbox_is
     let server = format!("{}:{}", direct.get_host(), direct.get_port());
     let tap = trips.tap(server.parse().unwrap()).await;
     let pool = PgPoolOptions::new().connect_lazy_with((*direct).clone().port(tap.address().port()));
-    let builder = Inbox::builder(pool.clone())
-        .final_id_rules()
-        .register(charge::handler());
+    let builder = Inbox::builder(pool.clone()).register(charge::handler());
     let inbox = builder
         .state(Script::default())
         .poll_interval(HOUR)

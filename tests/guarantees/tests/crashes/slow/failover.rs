@@ -83,7 +83,6 @@ impl Publisher for Told {
 
 fn builder(cluster: &Cluster, name: &str, durability: Durability) -> InboxBuilder<Postgres> {
     Inbox::builder(cluster.pool(name, 8))
-        .final_id_rules()
         .durability(durability)
         .concurrency(2)
         .poll_interval(POLL)

@@ -46,7 +46,6 @@ where
     let (source, record) = Recorded::new(source);
     let commits = Commits::default();
     let inbox = Inbox::builder(database.pool(5))
-        .final_id_rules()
         .source("orders", SourceConfig::new(source).id([Place::IdProperty]))
         .serve(handler)
         .state(brake)

@@ -33,11 +33,7 @@ async fn book(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx:
 async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() {
     let cluster = Cluster::start(Replication::Asynchronous).await;
     let sandbox = &cluster.sandbox;
-    let builder = || {
-        Inbox::builder(cluster.pool("billing", 8))
-            .final_id_rules()
-            .poll_interval(POLL)
-    };
+    let builder = || Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
     let relay = builder()
         .relay(sandbox.broker.clone())
         .build()
@@ -85,9 +81,7 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
     let cluster = Cluster::start(Replication::Asynchronous).await;
     let sandbox = &cluster.sandbox;
     let builder = || {
-        let builder = Inbox::builder(cluster.pool("billing", 8))
-            .final_id_rules()
-            .poll_interval(POLL);
+        let builder = Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
         builder
             .source("orders", sandbox.broker.queue("orders"))
             .register(book::handler())

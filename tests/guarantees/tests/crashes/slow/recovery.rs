@@ -36,7 +36,6 @@ impl QueueConsumer {
         handler: H,
     ) -> Self {
         let inbox = Inbox::builder(pool)
-            .final_id_rules()
             .source("orders", queue.source())
             .serve(handler)
             .concurrency(workers::<H::Db>(2))

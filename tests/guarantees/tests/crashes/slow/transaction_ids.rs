@@ -71,7 +71,6 @@ async fn after_a_crash_a_copy_that_reuses_a_lost_transaction_id_is_a_duplicate()
     let (go_on, held) = mpsc::channel::<()>();
     let (held, claims) = (Mutex::new(held), Mutex::new(HashMap::new()));
     let running = Inbox::builder(short_timeout_pool(&sandbox))
-        .final_id_rules()
         .report_interval(None)
         .source("orders", sandbox.broker.queue("orders"))
         .serve(charge::handler())

@@ -99,7 +99,6 @@ impl<Db: TestDatabase> Timeline<Db> {
             .queue("orders")
             .with_capabilities(Capabilities::new());
         Inbox::builder(pool.clone())
-            .final_id_rules()
             .source("orders", source)
             .state(self.billing.clone())
             .retention(self.retention)

@@ -208,7 +208,6 @@ on_each_database!(
 
     async fn build(pool: &Pool<Db>, broker: &MemoryBroker) -> Result<Inbox<Db>, BuildError> {
         Inbox::builder(pool.clone())
-            .final_id_rules()
             .source("orders", broker.queue("orders"))
             .register(charge::handler())
             .build()
