@@ -196,7 +196,6 @@ async fn failures_mark_the_spans_of_shared_transactions_batches_and_the_relay() 
             .relay(RabbitMq::new("amqp://127.0.0.1:1").publisher())
             .propagator(traces::propagator())
             .report_interval(None)
-            .skip_slow_start()
             .migrate_on_start();
         orders.iter().for_each(|order| send_order(&broker, *order));
         Running::start(inbox.build().await.unwrap())

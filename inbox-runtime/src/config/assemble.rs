@@ -325,10 +325,7 @@ fn register<Db: InboxDatabase>(
             .collect(),
         turnstiles: Turnstiles::default(),
         session_share: (workers < config.concurrency()).then(|| Semaphore::new(workers)),
-        sharing: Sharing::new(
-            spec.messages_per_transaction.unwrap_or(1),
-            config.skip_slow_start,
-        ),
+        sharing: Sharing::new(spec.messages_per_transaction.unwrap_or(1)),
         counters: Arc::new(counters),
     });
     Some(Arc::new(Subscriber {

@@ -844,14 +844,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Starts shared transactions at their full size, which makes this crate's own tests deterministic.
-    #[doc(hidden)]
-    #[cfg(feature = "testing")]
-    pub const fn skip_slow_start(mut self) -> Self {
-        self.config.skip_slow_start = true;
-        self
-    }
-
     /// Calls `hook` with the message id whenever a message reaches a [`FailPoint`](crate::testing::FailPoint).
     ///
     /// Use this to write your own crash tests. [`TestInbox::checks`](crate::testing::TestInbox::checks) covers the

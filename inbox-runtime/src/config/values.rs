@@ -62,7 +62,6 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) calls_in_flight: IndexMap<String, usize>,
     pub(super) consumer_settings: Vec<(String, SpecOverride)>,
     pub(super) prefetch: Option<usize>,
-    pub(super) skip_slow_start: bool,
     /// From loaded settings, which override each source's own value.
     pub(super) redelivery_windows: IndexMap<String, Duration>,
     pub(super) traces: Traces,
@@ -107,7 +106,6 @@ impl<Db: InboxDatabase> Config<Db> {
             calls_in_flight: IndexMap::new(),
             consumer_settings: Vec::new(),
             prefetch: None,
-            skip_slow_start: false,
             redelivery_windows: IndexMap::new(),
             traces: Traces::default(),
             hook: FailPointHook::default(),

@@ -1,4 +1,4 @@
-//! Adapts how many messages share a transaction: more after successes, fewer after slow or conflicting transactions.
+//! Adapts how many messages share a transaction: fewer after slow or conflicting transactions, more after successes.
 //!
 //! Only a handler with `messages_per_transaction` shares transactions. On PostgreSQL, a shared transaction fails when
 //! it meets a lock: it rolls back, and its messages run alone.
@@ -25,11 +25,10 @@ pub(crate) struct Sharing {
 }
 
 impl Sharing {
-    pub(crate) const fn new(max: usize, skip_slow_start: bool) -> Self {
-        let size = if skip_slow_start { max } else { 1 };
+    pub(crate) const fn new(max: usize) -> Self {
         Self {
             max,
-            size: AtomicUsize::new(size.saturating_mul(FRACTIONS)),
+            size: AtomicUsize::new(max.saturating_mul(FRACTIONS)),
             has_conflicted: AtomicBool::new(false),
         }
     }
@@ -63,8 +62,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_size_doubles_until_a_conflict_and_then_grows_slowly() {
-        let sharing = Sharing::new(16, false);
+    fn the_size_recovers_quickly_from_a_slow_transaction_and_slowly_from_a_conflict() {
+        let sharing = Sharing::new(16);
+        assert_eq!(sharing.limit(), 16);
+        sharing.record_success(2, SLOW);
         let succeed = || {
             let size = sharing.limit();
             sharing.record_success(size, Duration::ZERO);

@@ -95,7 +95,7 @@ pub trait Serve<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Serve<Db> for InboxBuilder<Db> {
     fn serve<H: Handler<Db = Db>>(self, handler: H) -> Self {
         match Dispatch::of_this_run() {
-            Dispatch::Shared => self.register(Shared(handler)).skip_slow_start(),
+            Dispatch::Shared => self.register(Shared(handler)),
             Dispatch::Batch => self.register(InBatches(handler)),
             Dispatch::AsBuilt => self.register(handler),
         }

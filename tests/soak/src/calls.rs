@@ -90,7 +90,6 @@ on_each_database!(
                 .calls_in_flight("payouts", WAVE)
                 // Leaves room for copies.
                 .prefetch(4 * WAVE)
-                .skip_slow_start()
                 .lease(LEASE)
         }
 

@@ -532,7 +532,6 @@ on_each_database!(
         let shared = process
             .configure(inbox(&shared))
             .state(process.config.outage_file.clone())
-            .skip_slow_start()
             .prefetch(24)
             .retention(process.retention());
         let separate = separate.into_iter().map(|place| match PLACES[place].name {

@@ -71,13 +71,11 @@ on_each_database!(
         match way {
             Way::Alone => builder.register(charge::handler().max_attempts(1000)),
             Way::Batches => builder.register(charge_many::handler().max_attempts(1000)),
-            _ => builder
-                .register(
-                    charge::handler()
-                        .max_attempts(1000)
-                        .messages_per_transaction(4),
-                )
-                .skip_slow_start(),
+            _ => builder.register(
+                charge::handler()
+                    .max_attempts(1000)
+                    .messages_per_transaction(4),
+            ),
         }
     }
 
@@ -85,9 +83,7 @@ on_each_database!(
     pub(super) fn register(builder: InboxBuilder<Db>, way: Way) -> InboxBuilder<Db> {
         match way {
             Way::Alone => builder.register(charge::handler()),
-            Way::Shared => builder
-                .register(charge::handler().messages_per_transaction(4))
-                .skip_slow_start(),
+            Way::Shared => builder.register(charge::handler().messages_per_transaction(4)),
             Way::Batches => builder.register(charge_many::handler()),
         }
     }

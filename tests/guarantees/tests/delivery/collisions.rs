@@ -40,7 +40,7 @@ impl Dispatch {
     ) -> InboxBuilder<H::Db> {
         match self {
             Self::Alone => builder.register(handler),
-            Self::Shared => builder.register(Shared(handler)).skip_slow_start(),
+            Self::Shared => builder.register(Shared(handler)),
             Self::Batch => builder.register(InBatches(handler)),
         }
     }

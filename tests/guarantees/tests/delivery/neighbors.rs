@@ -261,9 +261,7 @@ inbox_guarantees::on_each_server_tiered!(
         let ids = quick_ids(11);
         let messages = std::iter::once(order("first")).chain(ids.iter().map(|id| order(id)));
         let stalled = StalledInbox::<Db>::with(messages, |builder| {
-            builder
-                .register(fail_first::handler().messages_per_transaction(16))
-                .skip_slow_start()
+            builder.register(fail_first::handler().messages_per_transaction(16))
         })
         .await;
         stalled.are_done(&ids).await;

@@ -57,7 +57,6 @@ impl Api {
             .register(Shared(handler))
             .state(Arc::clone(&meeting))
             // Neither shared transactions nor the claim timeout may apply to a client's request.
-            .skip_slow_start()
             .claim_timeout(Duration::from_secs(120));
         let running = inbox.start().await;
         running.until_ready().await;

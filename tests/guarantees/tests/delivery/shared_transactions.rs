@@ -523,13 +523,8 @@ mod on_postgres {
         let steps = [run("COMMIT"), Step::Sleep(Duration::from_secs(5))];
         let script = Script::default().always("m-1", steps);
         let sandbox = Postgres::fresh(4).await;
-        let Crowd { sandbox, stage, .. } = Crowd::on(
-            sandbox,
-            charge::handler(),
-            script,
-            InboxBuilder::skip_slow_start,
-        )
-        .await;
+        let Crowd { sandbox, stage, .. } =
+            Crowd::on(sandbox, charge::handler(), script, |builder| builder).await;
         for number in 1..=3 {
             stage.publish(&id(number));
         }
@@ -606,8 +601,7 @@ mod by_default {
             .inbox_on(pool.clone())
             .register(inline::handler())
             .register(stored::handler())
-            .concurrency(1)
-            .skip_slow_start();
+            .concurrency(1);
         let running = inbox.start().await;
         eventually("both consumers are done", || async {
             Postgres::number(pool, "SELECT count(*) FROM seen").await == 16

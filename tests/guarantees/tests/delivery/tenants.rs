@@ -152,8 +152,7 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
             .source(first, source(first))
             .source(second, source(second))
             .register(handler)
-            .concurrency(1)
-            .skip_slow_start();
+            .concurrency(1);
         let _running = inbox.start().await;
         sandbox.until_acked().await;
         let transactions = "SELECT string_agg(msg_id, ' ' ORDER BY id) FROM ledger GROUP BY amount";

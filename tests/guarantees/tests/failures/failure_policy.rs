@@ -1021,7 +1021,6 @@ where
     let running = sandbox
         .inbox()
         .register(Shared(again))
-        .skip_slow_start()
         .state(Script::default())
         .concurrency(1)
         .start()
@@ -1117,7 +1116,6 @@ where
     let running = sandbox
         .inbox()
         .register(Shared(handler()))
-        .skip_slow_start()
         .state(Script::default())
         .concurrency(1)
         .start()

@@ -285,8 +285,7 @@ async fn ids_do_not_depend_on_grouping_retries_savepoints_or_other_messages() {
     assert_eq!(deliver(&producer, alone, &ids).await, (6, 6));
     let shared = producer
         .inbox()
-        .register(twice::handler().messages_per_transaction(16))
-        .skip_slow_start();
+        .register(twice::handler().messages_per_transaction(16));
     assert_eq!(deliver(&producer, shared, &ids).await, (6, 12));
     let batches = producer.inbox().register(in_batches::handler());
     assert_eq!(deliver(&producer, batches, &ids).await, (6, 18));

@@ -178,11 +178,7 @@ async fn a_causation_id_is_set_per_message_in_a_shared_transaction_and_where_a_b
         .inbox()
         .register(one_by_one::handler())
         .register(together::handler());
-    let running = inbox
-        .skip_slow_start()
-        .relay(producer.post.clone())
-        .start()
-        .await;
+    let running = inbox.relay(producer.post.clone()).start().await;
     producer.sandbox.until_acked().await;
     producer.until_rows(0, "status <> 'sent'").await;
     running.stop().await;

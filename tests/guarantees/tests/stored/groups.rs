@@ -42,8 +42,7 @@ on_each_database_tiered!(
         let noted = Arc::clone(&steps);
         let inbox = fleet
             .worker(STORED.max_attempts(2).messages_per_transaction(8))
-            .concurrency(1)
-            .skip_slow_start();
+            .concurrency(1);
         let running = inbox
             .on_fail_point(move |point, _| noted.lock().unwrap().push(point))
             .start()

@@ -182,7 +182,6 @@ on_each_database_tiered!(
             let alone = fleet.inbox(ORDERED).start().await;
             let sharing = fleet
                 .worker(ORDERED.messages_per_transaction(16))
-                .skip_slow_start()
                 .start()
                 .await;
             for some in ids.chunks(40) {

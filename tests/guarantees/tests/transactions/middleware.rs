@@ -185,8 +185,7 @@ async fn assert_each_tenant_gets_its_own(handler: HandlerFn<Postgres>) {
         .register(handler.max_attempts(1))
         .middleware(with_tenant)
         .state(role)
-        .concurrency(1)
-        .skip_slow_start();
+        .concurrency(1);
     let running = builder.start().await;
     sandbox.until_acked().await;
     eventually("all messages are finished", || async {

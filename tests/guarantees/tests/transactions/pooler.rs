@@ -510,7 +510,6 @@ async fn batches_shared_transactions_stored_mode_and_creation_times_work_among_n
         .register(shared::handler())
         .register(stored::handler())
         .register(timed::handler())
-        .skip_slow_start()
         .fast_polls();
     let running = inbox.behind_transaction_pooler().start().await;
     let monitor = running.monitor();

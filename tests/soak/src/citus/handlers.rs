@@ -174,7 +174,6 @@ pub(crate) fn register(
         .tenant(Place::Header("x-tenant".into()))
         .state(destination.to_owned())
         .concurrency(4)
-        .skip_slow_start()
         .prefetch(64)
         .retention(Retention::from(Duration::from_hours(24)).partitioned(Partitions::Daily));
     match isolation {

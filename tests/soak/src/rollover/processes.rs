@@ -130,7 +130,6 @@ pub(crate) fn register(inbox: InboxBuilder<Postgres>) -> InboxBuilder<Postgres> 
         .register(stored::handler())
         .register(repeatable::handler())
         .concurrency(4)
-        .skip_slow_start()
         .prefetch(100)
         .retention(retention.purge(purge))
 }

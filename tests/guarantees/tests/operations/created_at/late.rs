@@ -70,9 +70,7 @@ in_each_layout!(
             ("batch", inbox().register(InBatches(charge::handler()))),
             (
                 "shared",
-                inbox()
-                    .register(charge::handler().messages_per_transaction(8))
-                    .skip_slow_start(),
+                inbox().register(charge::handler().messages_per_transaction(8)),
             ),
             ("stored", inbox().register(stored::handler())),
         ];
