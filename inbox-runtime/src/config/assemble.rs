@@ -14,7 +14,7 @@ use crate::barrier::Barrier;
 use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
-    Backlog, Breaker, BrokerReceiver, Dispatcher, DueRows, Job, LaneBacklog, Processor, Queue,
+    Backlog, Breakers, BrokerReceiver, Dispatcher, DueRows, Job, LaneBacklog, Processor, Queue,
     Route, SourceChecks, Subscriber, WorkerKind,
 };
 use crate::inbox::Inbox;
@@ -64,13 +64,23 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let candidates = std::mem::take(&mut config.handlers)
         .into_iter()
         .zip(workers);
-    let subscribers = candidates.map(|(candidate, workers)| {
-        register(&config, &consumers, &hooked, &alerts, candidate, workers)
-    });
+    let subscribers = candidates
+        .enumerate()
+        .map(|(number, (candidate, workers))| {
+            register(
+                &config, &consumers, &hooked, &alerts, number, candidate, workers,
+            )
+        });
     let subscribers: Vec<_> = subscribers.collect::<Option<_>>()?;
     let handlers = Vec::from_iter(subscribers.iter().map(|it| Arc::clone(&it.handler)));
     let route_of = |(name, source)| route(&config, name, source, &subscribers, &alerts);
     let mut routes = Vec::from_iter(config.all_sources().map(route_of));
+    let has_brokers = config.all_sources().map(|(_, it)| it.broker.is_some());
+    let breakers = Breakers::new(
+        config.settings.breaker,
+        &subscribers,
+        routes.iter().cloned().zip(has_brokers),
+    );
     let mut receivers = Vec::new();
     let sources = std::mem::take(&mut config.sources).into_iter();
     for (((_, source), (info, checks)), route) in sources.zip(inspected).zip(&mut routes) {
@@ -160,9 +170,15 @@ pub(super) fn assemble<Db: InboxDatabase>(
         cx: Arc::clone(&cx),
         policy,
     });
-    let dispatcher = Arc::new(Dispatcher::new(Arc::clone(&cx), queue, to_store, backlog));
+    let dispatcher = Arc::new(Dispatcher::new(
+        Arc::clone(&cx),
+        queue,
+        to_store,
+        backlog,
+        breakers,
+    ));
     Some(Inbox {
-        poller: Some(Poller::new(Arc::clone(&dispatcher), routes.clone())),
+        poller: Some(Poller::new(Arc::clone(&dispatcher))),
         processor: Processor::new(Arc::clone(&dispatcher), &routes, handlers.clone()),
         dispatcher,
         cx,
@@ -192,7 +208,6 @@ fn route<Db: InboxDatabase>(
         recipients.extend(specs());
     }
     let broker = source.broker.as_ref();
-    let unrouted = Arc::new(Counters::new(alerts.about(Subject::source(name))));
     Route {
         source: name.to_owned(),
         is_local: source.is_local,
@@ -205,8 +220,7 @@ fn route<Db: InboxDatabase>(
         recipients: recipients.iter().map(|spec| spec.consumer).collect(),
         subscribers,
         ignored: Arc::new(config.ignored.clone()),
-        breaker: Arc::new(Breaker::new(broker.and(config.settings.breaker), &unrouted)),
-        unrouted,
+        unrouted: Arc::new(Counters::new(alerts.about(Subject::source(name)))),
         released_at: watch::Sender::default(),
         is_closed: false.into(),
     }
@@ -282,6 +296,7 @@ fn register<Db: InboxDatabase>(
     consumers: &[&str],
     hooked: &[&str],
     alerts: &Alerts,
+    number: usize,
     candidate: Candidate<Db>,
     workers: usize,
 ) -> Option<Arc<Subscriber<Db>>> {
@@ -329,13 +344,12 @@ fn register<Db: InboxDatabase>(
         counters: Arc::new(counters),
     });
     Some(Arc::new(Subscriber {
+        number,
         lane: consumers.iter().position(|name| *name == spec.consumer)?,
         worker_kind: match calls {
             Some(_) => WorkerKind::Calls,
             None => WorkerKind::Ordinary,
         },
-        breaker: Breaker::new(settings.breaker, &handler.counters),
-        store_breaker: Breaker::new(settings.breaker, &handler.counters),
         missing_key_warning: Once::new(),
         handler,
     }))

@@ -5,7 +5,7 @@ use std::collections::hash_map::Entry;
 use std::fmt;
 use std::iter::once;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::HandlerSpec;
@@ -398,8 +398,7 @@ impl<Db: InboxDatabase> Shared<Db> {
         let mut history = self.histories().remove(&identity).unwrap_or_default();
         let outcome = call.run(Ok((handler, id, created_at)), &mut history).await;
         match outcome {
-            // Replays run through the workers, and may have opened the breaker.
-            Outcome::Processed => _ = subscriber.breaker.on_success(Instant::now()),
+            Outcome::Processed => self.dispatcher.breakers.record_direct(subscriber),
             Outcome::Retry(_) if history.has_unwritten_state() || history.uncounted_tries > 0 => {
                 let mut histories = self.histories();
                 if histories.len() >= MAX_HISTORIES {

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 use super::backlog::Backlog;
+use super::breaker::Breakers;
 use super::job::Job;
 use super::queue::{Delayed, InFlight, Queue};
 use crate::context::Context;
@@ -29,6 +30,7 @@ pub(crate) struct Dispatcher<Db: InboxDatabase> {
     /// Sends jobs to the task that stores messages. It is bounded by the prefetch of their sources.
     to_store: UnboundedSender<Job<Db>>,
     pub(crate) backlog: Backlog,
+    pub(crate) breakers: Breakers<Db>,
     pub(super) controls: Controls,
 }
 
@@ -38,6 +40,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         queue: Arc<Queue<Job<Db>>>,
         to_store: UnboundedSender<Job<Db>>,
         backlog: Backlog,
+        breakers: Breakers<Db>,
     ) -> Self {
         let resubmit = {
             let (queue, to_store) = (Arc::clone(&queue), to_store.clone());
@@ -51,6 +54,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             queue,
             to_store,
             backlog,
+            breakers,
             controls: Controls::default(),
         }
     }

@@ -11,6 +11,7 @@ use super::dispatcher::{Dispatcher, Identity};
 use super::job::{Job, Status, Unrouted};
 use super::queue::{InFlightGuard, Ordered as _, Taken};
 use super::route::Subscriber;
+use super::wait::Wait;
 use crate::context::Permit;
 use crate::db::InboxDatabase;
 use crate::process::Invalid;
@@ -19,7 +20,7 @@ use crate::process::Invalid;
 pub(super) enum Work<Db: InboxDatabase> {
     Group(JobGroup<Db>),
     Invalid(Taken<Job<Db>>, Invalid),
-    /// The job is not due, is paused, or was not admitted.
+    /// The job is not due, or is held.
     Settle(Taken<Job<Db>>),
 }
 
@@ -60,9 +61,10 @@ pub(super) fn gather<Db: InboxDatabase>(
         if job.route.is_closed.load(Relaxed)
             || matches!(&job.subscriber, Ok(it) if dispatcher.is_paused(it.handler.spec.consumer))
         {
-            job.status = Status::Paused;
+            job.status = Status::Held(Wait::Source(None));
+            return Some(Work::Settle(job));
         }
-        if job.status == Status::Paused || !job.admit() {
+        if !dispatcher.breakers.admit(&mut job) {
             return Some(Work::Settle(job));
         }
     }

@@ -12,7 +12,7 @@ use inbox_core::outbox::AfterDeadLetter;
 use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
 use super::route::{Route, Subscriber};
-use super::wait::DeliveryFacts;
+use super::wait::{DeliveryFacts, Wait};
 use crate::db::{FailureText, InboxDatabase, Received};
 use crate::process::{
     Cause, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
@@ -34,7 +34,7 @@ pub(crate) struct Job<Db: InboxDatabase> {
     is_retry: bool,
     pub(crate) status: Status,
     pub(crate) history: History,
-    /// See [`Message::is_probe`].
+    /// Belongs to [`breaker`](super::breaker).
     pub(super) is_probe: bool,
     /// Set if parking failed. The next pass parks the message instead of running its handler too early.
     pub(super) park_until: Option<Instant>,
@@ -73,10 +73,8 @@ pub(crate) enum Status {
         until: Instant,
         cause: Cause,
     },
-    /// The job was not [admitted](Job::admit), and may ask again after this time.
-    Held(Duration),
-    /// An operator has paused the consumer.
-    Paused,
+    /// The job may not run now, for example because its consumer is paused. It asks again after this wait.
+    Held(Wait),
     Finished,
 }
 
@@ -149,7 +147,6 @@ impl<Db: InboxDatabase> Job<Db> {
             is_redelivered: self.receipt.is_redelivered,
             earlier_deliveries: self.receipt.earlier_deliveries,
             is_from_broker: self.receipt.is_from_broker(),
-            is_probe: self.is_probe,
             revocation: Some(&*self.receipt),
             ..self
                 .route
@@ -234,9 +231,7 @@ impl<Db: InboxDatabase> Job<Db> {
     pub(crate) fn check_due(&mut self) -> bool {
         match self.status {
             Status::Waiting { until, .. } if until > Instant::now() => {}
-            Status::Waiting { .. } | Status::Held(_) | Status::Paused => {
-                self.status = Status::Ready
-            }
+            Status::Waiting { .. } | Status::Held(_) => self.status = Status::Ready,
             Status::Ready | Status::Finished => {}
         }
         self.status == Status::Ready
@@ -251,14 +246,12 @@ impl<Db: InboxDatabase> Job<Db> {
         let delay = match cause {
             Cause::Requeue => return,
             Cause::Regroup(limit) => return self.group_limit = Some(limit),
-            Cause::ProbeFailed => self.probe_delay(retry.after),
             _ => self.history.next_delay(retry),
         };
         let until = Instant::now() + delay;
         self.status = Status::Waiting { until, cause };
         self.group_limit = Some(1);
         self.is_retry = true;
-        self.is_probe = false;
     }
 
     /// Makes a finished job run again, because its outcome may not be durable.
@@ -278,11 +271,6 @@ impl<Db: InboxDatabase> Job<Db> {
         })
     }
 
-    /// Returns `true` if the ack deadline is near and no redeliveries remain.
-    pub(super) fn must_be_acked(&self) -> bool {
-        self.facts().must_be_acked(&self.route.capabilities)
-    }
-
     pub(super) fn facts(&self) -> DeliveryFacts {
         let is_unidentified = self.row().is_some_and(|row| row.unidentified.is_some());
         DeliveryFacts {
@@ -294,7 +282,6 @@ impl<Db: InboxDatabase> Job<Db> {
             is_row: self.row().is_some(),
             is_invalid: self.id.is_err(),
             is_newly_identified: is_unidentified && self.id.is_ok() && !self.is_to_be_stored(),
-            can_be_parked: false,
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! receiver ─► intake ─► routing ─► queue ─► gather ─► process ─► settle ─► ack or nack
-//!                                    ▲      (admission)             │
+//!                                    ▲                              │
 //!                                    └──── immediately, or delayed ─┘
 //! ```
 //!
@@ -13,7 +13,6 @@
 //! `direct.rs` is the path without a broker, a queue or an ack, which `wrapper.rs` narrows to one handler. `request.rs`
 //! replies to peers that wait, and `wait.rs` decides where a retry waits.
 
-mod admission;
 mod backlog;
 mod breaker;
 mod controls;
@@ -40,7 +39,7 @@ mod worker;
 mod wrapper;
 
 pub(crate) use backlog::{Backlog, DueRows, LaneBacklog};
-pub(crate) use breaker::Breaker;
+pub(crate) use breaker::Breakers;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub(crate) use dispatcher::Dispatcher;
 pub(crate) use id_rules::{FINGERPRINT_DIGITS, IdChange, Usage};

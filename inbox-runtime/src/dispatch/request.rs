@@ -114,7 +114,7 @@ impl<Db: InboxDatabase> Recovery<Db> for Refusal {
                 }
             }
             // Nothing is written for these anyway.
-            Action::Retry(_) | Action::Postpone(_) | Action::FailProbe { .. } => {
+            Action::Retry(_) | Action::Postpone(_) => {
                 Recorder.failed(conn, group, action, failure).await
             }
         }

@@ -12,7 +12,6 @@ use inbox_core::extract::{InvalidTenant, Tenant};
 use inbox_core::{Envelope, MessageId, Place};
 use tokio::sync::watch;
 
-use super::breaker::Breaker;
 use super::queue::WorkerKind;
 use crate::db::{Content, InboxDatabase, Recipients};
 use crate::observe::Counters;
@@ -23,13 +22,11 @@ use crate::wording::place;
 /// A handler, with the state that dispatching keeps for it.
 pub(crate) struct Subscriber<Db: InboxDatabase> {
     pub(crate) handler: Arc<Registered<Db>>,
+    /// Its position among the inbox's handlers.
+    pub(crate) number: usize,
     /// The lane of its consumer in the queue.
     pub(crate) lane: usize,
     pub(crate) worker_kind: WorkerKind,
-    pub(crate) breaker: Breaker,
-    /// For deliveries that have no id or cannot be stored. It is separate because they overtake the handler's messages,
-    /// and because storing a message does not show that its handler works.
-    pub(crate) store_breaker: Breaker,
     /// Guards the warning that `order_by` found no key.
     pub(crate) missing_key_warning: Once,
 }
@@ -48,9 +45,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) recipients: Recipients,
     /// The types that are acknowledged without a handler.
     pub(crate) ignored: Arc<BTreeSet<String>>,
-    /// The counters and the breaker for messages that no handler takes.
+    /// The counters for messages that no handler takes.
     pub(crate) unrouted: Arc<Counters>,
-    pub(crate) breaker: Arc<Breaker>,
     /// When an operator last asked to end a transform's hold on the source.
     pub(crate) released_at: watch::Sender<Option<Instant>>,
     /// Whether a pause has ended the assignment that this copy of the route belongs to. A resume does not reset it.
@@ -79,7 +75,6 @@ impl<Db: InboxDatabase> Route<Db> {
             recipients: self.recipients.clone(),
             ignored: Arc::clone(&self.ignored),
             unrouted: Arc::clone(&self.unrouted),
-            breaker: Arc::clone(&self.breaker),
             released_at: self.released_at.clone(),
             is_closed: false.into(),
         }

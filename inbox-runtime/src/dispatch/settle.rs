@@ -17,7 +17,7 @@ use super::queue::Taken;
 use super::receipt::Receipt;
 use super::request;
 use super::route::Route;
-use super::wait::{DeliveryFacts, Wait, wait_for, wait_for_breaker};
+use super::wait::{Wait, must_park, wait_for};
 use crate::barrier::Records;
 use crate::context::{Context, SessionPurpose};
 use crate::db::{InboxDatabase, Server};
@@ -66,19 +66,15 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                     let delay = until.saturating_duration_since(Instant::now());
                     wait_for(cause, delay, source, job.facts(), max_in_memory)
                 }
-                Status::Paused => Wait::Source(None),
-                Status::Held(delay) if !job.must_be_acked() => {
-                    wait_for_breaker(delay, source, job.facts())
-                }
-                Status::Ready | Status::Held(_) => {
+                Status::Held(wait) => wait,
+                Status::Ready => {
                     requeued.push(job);
                     continue;
                 }
             };
             match wait {
                 Wait::Source(delay) => nacked.push((job.release(), delay)),
-                // The job can no longer be parked, so `Database` does not occur.
-                Wait::Memory(delay) | Wait::Database(delay) => delayed.push(job.release(), delay),
+                Wait::Memory(delay) => delayed.push(job.release(), delay),
             }
         }
         while let Some(job) = requeued.pop() {
@@ -120,28 +116,21 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         self.dispatcher.replicating.spawn(settling.boxed());
     }
 
-    /// Returns the delay of a job that must wait in the database, and `None` if it waits in memory or at its source.
-    pub(super) fn parking_delay(&self, job: &Job<Db>, outcome: Outcome) -> Option<Duration> {
-        let Retry { cause, after } = outcome.err()?;
-        let delay = match cause {
-            Cause::ProbeFailed => job.probe_delay(after),
-            _ => after?,
-        };
-        let delivery = DeliveryFacts {
-            can_be_parked: true,
-            ..job.facts()
-        };
-        let max_in_memory = self.dispatcher.cx.settings.retry.max_delay_in_memory;
-        match wait_for(
-            cause,
-            delay,
-            &job.route.capabilities,
-            delivery,
-            max_in_memory,
-        ) {
-            Wait::Database(delay) => Some(delay),
-            Wait::Memory(_) | Wait::Source(_) => None,
+    /// Gives a job the outcome of its pass. If its retry must wait in the database, parks it.
+    pub(crate) async fn record(&mut self, job: &mut Job<Db>, id: &MessageId, outcome: Outcome) {
+        self.dispatcher.breakers.record(job, outcome);
+        match self.parking_delay(job, outcome) {
+            Some(delay) => self.park(job, id, delay).boxed().await,
+            None => job.record(Some(id), outcome),
         }
+    }
+
+    /// Returns the delay of a job that must wait in the database, and `None` if it waits in memory or at its source.
+    fn parking_delay(&self, job: &Job<Db>, outcome: Outcome) -> Option<Duration> {
+        let Retry { cause, after } = outcome.err()?;
+        let max_in_memory = self.dispatcher.cx.settings.retry.max_delay_in_memory;
+        let source = &job.route.capabilities;
+        after.filter(|delay| must_park(cause, *delay, source, job.facts(), max_in_memory))
     }
 
     pub(super) async fn park(&mut self, job: &mut Job<Db>, id: &MessageId, delay: Duration) {
@@ -166,10 +155,11 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     /// Dead-letters, rejects or parks a message that cannot be given to a handler, and settles it.
     pub(crate) async fn settle_invalid(&mut self, mut job: Taken<Job<Db>>, invalid: Invalid) {
+        let breakers = &self.dispatcher.breakers;
         let mut outcome = match self.leave_to_others(&job, &invalid).await {
             Ok(true) => {
                 // The message is counted by the rows that it still has.
-                job.inform_breaker(Ok(Finished::Parked));
+                breakers.record(&mut job, Ok(Finished::Parked));
                 job.status = Status::Finished;
                 self.dispatcher.backlog.scheduled.notify_one();
                 return self.settle([job]).await;
@@ -177,7 +167,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             Ok(false) => self.finish_invalid(&mut job, &invalid).await,
             Err(retry) => Err(retry),
         };
-        job.inform_breaker(outcome);
+        breakers.record(&mut job, outcome);
         if let Some(delay) = self.parking_delay(&job, outcome) {
             let route = Arc::clone(&job.route);
             outcome =
@@ -192,15 +182,17 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         let text = job.explain(invalid);
         request::refuse_invalid(job, invalid, &text)?;
         job.history.last_error = Some(text.clone());
-        if let Invalid::Untransformed(error) = invalid {
-            let delay =
-                error.postpone(&self.dispatcher.cx, &job.route.source, job.receipt.waited());
-            if let Some(delay) = delay.filter(|_| !job.is_probe) {
-                return Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay));
+        let Dispatcher { cx, breakers, .. } = self.dispatcher;
+        let delay = match invalid {
+            Invalid::Untransformed(error) => {
+                error.postpone(cx, &job.route.source, job.receipt.waited())
             }
-        }
-        if job.is_probe {
-            return Err(Retry::new(Cause::ProbeFailed));
+            _ => None,
+        };
+        let postponed =
+            delay.map(|delay| Retry::new(Cause::Postponed(Fault::NotReady)).after(delay));
+        if let Some(retry) = breakers.guard(job).excuse(None).or(postponed) {
+            return Err(retry);
         }
         let id = job.any_id();
         let tenant = job.route.tenant_of(job.received.envelope()).ok().flatten();

@@ -13,17 +13,13 @@ const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
 /// A failed message with a longer delay is parked, because an operator cannot see or retry it at its source.
 const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
 
-/// How often a held job checks whether its breaker has closed, or its consumer was resumed.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
+/// Where a message waits if it is not parked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wait {
+pub(crate) enum Wait {
     /// The delivery stays unsettled. If some of its delay remains after this time, the decision is made again.
     Memory(Duration),
     /// The delivery is nacked with this delay. The source of a leased row is the database.
     Source(Option<Duration>),
-    /// The message is parked, and the delivery is acked.
-    Database(Duration),
 }
 
 /// The facts about one consumer's part of a delivery.
@@ -42,11 +38,28 @@ pub(super) struct DeliveryFacts {
     pub(super) is_invalid: bool,
     /// Whether it has an id and a handler that its row does not record yet.
     pub(super) is_newly_identified: bool,
-    /// Whether its pass has just ended. A message is only parked then, while its copies are still held back.
-    pub(super) can_be_parked: bool,
 }
 
-/// Decides where a message spends the `delay` before a retry.
+/// Returns `true` if a message spends the `delay` before a retry in the database, and its delivery is acked.
+///
+/// This is asked only when its pass has just ended, while its copies are still held back.
+pub(super) fn must_park(
+    cause: Cause,
+    delay: Duration,
+    source: &Capabilities,
+    delivery: DeliveryFacts,
+    max_in_memory: Duration,
+) -> bool {
+    let is_preferred =
+        !delivery.is_row && prefers_database(cause, delay, source.peer, max_in_memory);
+    let fits_memory = delay <= max_in_memory && delay < delivery.time_left(source);
+    let fits_elsewhere = fits_memory || fits_source(cause, delay, source, delivery);
+    // Once a row's message has a handler and an id, it must wait under them, or it would be routed again.
+    allows_parking(cause, source.peer)
+        && (is_preferred || delivery.is_newly_identified || !fits_elsewhere)
+}
+
+/// Decides where a message that is not parked spends the `delay` before a retry.
 pub(super) fn wait_for(
     cause: Cause,
     delay: Duration,
@@ -57,46 +70,21 @@ pub(super) fn wait_for(
     if matches!(cause, Cause::Aborted | Cause::Refused) {
         return Wait::Source(None);
     }
-    let fits_source = is_nack_free(cause, source, delivery) && source.max_delay >= Some(delay);
-    // A probe must make room in the prefetch for the next one.
-    let fits_memory =
-        delay <= max_in_memory && delay < delivery.time_left(source) && cause != Cause::ProbeFailed;
-
-    if delivery.can_be_parked && allows_parking(cause, source.peer) {
-        let is_preferred =
-            !delivery.is_row && prefers_database(cause, delay, source.peer, max_in_memory);
-        // Once a row's message has a handler and an id, it must wait under them, or it would be routed again.
-        if is_preferred || delivery.is_newly_identified || !(fits_source || fits_memory) {
-            return Wait::Database(delay);
-        }
-    }
     // A request that is sent again has no history, so its first tries stay here to find out whether a fault lasts.
     let keeps_history = source.peer != Peer::Broker
         && matches!(cause, Cause::Fault(_) | Cause::Postponed(_))
         && delivery.uncounted_tries < PERSISTENT_AFTER
         && delay <= MAX_REQUEST_DELAY;
-    if fits_source && !delivery.has_pending_writes && !keeps_history {
+    if fits_source(cause, delay, source, delivery) && !delivery.has_pending_writes && !keeps_history
+    {
         return Wait::Source(Some(delay));
     }
     // A long delay is split up, to notice when the delivery is revoked.
     in_memory(delay.min(max_in_memory), source, delivery)
 }
 
-/// Decides where a message that has not run waits, when an open breaker admits its next probe after `delay`.
-pub(super) fn wait_for_breaker(
-    delay: Duration,
-    source: &Capabilities,
-    delivery: DeliveryFacts,
-) -> Wait {
-    // An invalid row must not use up the leases of its consumer's other messages.
-    if delivery.is_row && delivery.is_invalid {
-        return Wait::Source(Some(delay.max(RECHECK_INTERVAL)));
-    }
-    in_memory(delay.min(RECHECK_INTERVAL), source, delivery)
-}
-
 /// Waits in memory for as much of `delay` as the ack deadline allows.
-fn in_memory(delay: Duration, source: &Capabilities, delivery: DeliveryFacts) -> Wait {
+pub(super) fn in_memory(delay: Duration, source: &Capabilities, delivery: DeliveryFacts) -> Wait {
     match delivery.time_left(source) {
         Duration::ZERO => Wait::Source(None),
         left => Wait::Memory(delay.min(left)),
@@ -105,11 +93,7 @@ fn in_memory(delay: Duration, source: &Capabilities, delivery: DeliveryFacts) ->
 
 /// A client's request never runs in the background. The other causes pass quickly, or would make parking fail too.
 fn allows_parking(cause: Cause, peer: Peer) -> bool {
-    peer != Peer::Client
-        && matches!(
-            cause,
-            Cause::Failed { .. } | Cause::Postponed(_) | Cause::ProbeFailed
-        )
+    peer != Peer::Client && matches!(cause, Cause::Failed { .. } | Cause::Postponed(_))
 }
 
 /// Returns `true` if a message should be parked even though it could wait elsewhere.
@@ -126,12 +110,22 @@ fn prefers_database(cause: Cause, delay: Duration, peer: Peer, max_in_memory: Du
             !chose_delay && delay > MAX_DELAY_AT_SOURCE.max(max_in_memory)
         }
         // A broker may count a delayed message against its limit of unacknowledged ones.
-        Cause::Postponed(Fault::Connection | Fault::Schema | Fault::NotReady)
-        | Cause::ProbeFailed => true,
+        Cause::Postponed(Fault::Connection | Fault::Schema | Fault::NotReady | Fault::Deploy) => {
+            true
+        }
         // The message has already failed, so an operator must be able to find it and dead-letter it without the hook.
         Cause::Postponed(Fault::Hook) => true,
         _ => false,
     }
+}
+
+fn fits_source(
+    cause: Cause,
+    delay: Duration,
+    source: &Capabilities,
+    delivery: DeliveryFacts,
+) -> bool {
+    is_nack_free(cause, source, delivery) && source.max_delay >= Some(delay)
 }
 
 /// Returns `true` if the source can take the delivery back at no cost.
@@ -144,8 +138,6 @@ fn is_nack_free(cause: Cause, source: &Capabilities, delivery: DeliveryFacts) ->
         Cause::Failed { .. } => delivery.has_deliveries_left(source),
         // Only this process counts these, to notice when they persist.
         Cause::Fault(Fault::Conflict | Fault::Connection) => false,
-        // A broker would deliver it as a new message, and it would take the next probe's turn.
-        Cause::ProbeFailed => delivery.is_row,
         // A broker that counts nacks would eventually drop a message that is not at fault.
         _ => !source.counts_nacks,
     }
@@ -173,8 +165,8 @@ impl DeliveryFacts {
 
 #[cfg(test)]
 mod tests {
-    use Cause::{Aborted, InProgressElsewhere, Postponed, ProbeFailed, Refused, UnknownCommit};
-    use Fault::{Conflict, Connection, Hook, NotReady, Outage, OwnStatement};
+    use Cause::{Aborted, InProgressElsewhere, Postponed, Refused, UnknownCommit};
+    use Fault::{Conflict, Connection, Deploy, Hook, NotReady, Outage, OwnStatement};
 
     use super::*;
 
@@ -183,9 +175,9 @@ mod tests {
     fn a_message_waits_where_it_is_neither_lost_nor_in_the_way() {
         let secs = Duration::from_secs;
         let max_in_memory = secs(5);
-        let memory = |delay| Wait::Memory(secs(delay));
-        let source = |delay| Wait::Source(Some(secs(delay)));
-        let database = |delay| Wait::Database(secs(delay));
+        let memory = |delay| Some(Wait::Memory(secs(delay)));
+        let source = |delay| Some(Wait::Source(Some(secs(delay))));
+        let (nacked, parked) = (Some(Wait::Source(None)), None);
 
         let failed = |attempts| Cause::Failed { attempts, chose_delay: false };
         let retry_after = Cause::Failed { attempts: 1, chose_delay: true };
@@ -197,8 +189,7 @@ mod tests {
         let sender = &free.clone().peer(Peer::Sender);
         let client = &free.clone().peer(Peer::Client);
 
-        let first = DeliveryFacts { can_be_parked: true, ..DeliveryFacts::default() };
-        let woken = DeliveryFacts::default();
+        let first = DeliveryFacts::default();
         let aged = |age| DeliveryFacts { age: secs(age), ..first };
         let last = DeliveryFacts { earlier_deliveries: DEFAULT_MAX_ATTEMPTS - 1, ..first };
         let persistent = DeliveryFacts { uncounted_tries: PERSISTENT_AFTER, ..first };
@@ -209,40 +200,39 @@ mod tests {
 
         let table = [
             (failed(1),             5,   no_delays, first,      memory(5)),
-            (failed(1),             6,   no_delays, first,      database(6)),
-            (failed(1),             6,   no_delays, woken,      memory(5)),
-            (failed(1),             3,   no_delays, aged(28),   database(3)),
+            (failed(1),             6,   no_delays, first,      parked),
+            (failed(1),             3,   no_delays, aged(28),   parked),
             (failed(1),             8,   counting,  first,      source(8)),
-            (failed(1),             9,   counting,  first,      database(9)),
+            (failed(1),             9,   counting,  first,      parked),
             (failed(1),             1,   counting,  last,       memory(1)),
-            (failed(1),             8,   counting,  last,       database(8)),
+            (failed(1),             8,   counting,  last,       parked),
             (failed(1),             1,   free,      shared,     memory(1)),
             (failed(1),             1,   free,      unwritten,  memory(1)),
             (failed(1),             9,   free,      row,        source(9)),
-            (failed(1),             1,   free,      identified, database(1)),
+            (failed(1),             1,   free,      identified, parked),
             (retry_after,           100, counting,  first,      source(100)),
-            (retry_after,           101, counting,  first,      database(101)),
+            (retry_after,           101, counting,  first,      parked),
 
             (fault(Conflict),       1,   free,      first,      memory(1)),
             (fault(Connection),     1,   free,      first,      memory(1)),
             (fault(OwnStatement),   30,  free,      first,      source(30)),
             (fault(OwnStatement),   30,  counting,  first,      memory(5)),
             (UnknownCommit,         3,   no_delays, aged(28),   memory(2)),
-            (UnknownCommit,         3,   no_delays, aged(30),   Wait::Source(None)),
+            (UnknownCommit,         3,   no_delays, aged(30),   nacked),
             (Postponed(Outage),     30,  free,      first,      source(30)),
             (Postponed(Outage),     1,   counting,  first,      memory(1)),
-            (Postponed(Outage),     30,  counting,  first,      database(30)),
-            (Postponed(Connection), 1,   free,      first,      database(1)),
-            (Postponed(Hook),       1,   free,      first,      database(1)),
-            (Postponed(NotReady),   1,   free,      first,      database(1)),
-            (ProbeFailed,           1,   free,      first,      database(1)),
-            (ProbeFailed,           1,   free,      row,        source(1)),
-            (Aborted,               1,   counting,  unwritten,  Wait::Source(None)),
+            (Postponed(Outage),     30,  counting,  first,      parked),
+            (Postponed(Connection), 1,   free,      first,      parked),
+            (Postponed(Hook),       1,   free,      first,      parked),
+            (Postponed(NotReady),   1,   free,      first,      parked),
+            (Postponed(Deploy),     1,   free,      first,      parked),
+            (Postponed(Deploy),     1,   free,      row,        source(1)),
+            (Aborted,               1,   counting,  unwritten,  nacked),
 
             (failed(3),             1,   sender,    shared,     source(1)),
-            (failed(4),             1,   sender,    first,      database(1)),
-            (failed(1),             9,   sender,    first,      database(9)),
-            (retry_after,           1,   sender,    first,      database(1)),
+            (failed(4),             1,   sender,    first,      parked),
+            (failed(1),             9,   sender,    first,      parked),
+            (retry_after,           1,   sender,    first,      parked),
             (fault(OwnStatement),   2,   sender,    first,      memory(2)),
             (fault(OwnStatement),   3,   sender,    first,      source(3)),
             (fault(OwnStatement),   2,   sender,    persistent, source(2)),
@@ -250,15 +240,15 @@ mod tests {
             (retry_after,           100, client,    first,      source(100)),
             (Postponed(Connection), 1,   client,    persistent, source(1)),
             (InProgressElsewhere,   1,   client,    first,      source(1)),
-            (Refused,               1,   client,    first,      Wait::Source(None)),
+            (Refused,               1,   client,    first,      nacked),
         ];
         for (cause, delay, from, delivery, expected) in table {
-            let wait = wait_for(cause, secs(delay), from, delivery, max_in_memory);
+            let is_parked = must_park(cause, secs(delay), from, delivery, max_in_memory);
+            let wait = (!is_parked).then(|| wait_for(cause, secs(delay), from, delivery, max_in_memory));
             assert_eq!(wait, expected, "{cause:?} for {delay} s, {delivery:?}, {from:?}");
         }
 
-        assert_eq!(wait_for_breaker(secs(9), free, row), memory(1));
-        assert_eq!(wait_for_breaker(secs(9), free, DeliveryFacts { is_invalid: true, ..row }), source(9));
-        assert_eq!(wait_for_breaker(secs(9), no_delays, aged(30)), Wait::Source(None));
+        // A delay that could not be spent in the database is split up.
+        assert_eq!(Some(wait_for(failed(1), secs(6), no_delays, first, max_in_memory)), memory(5));
     }
 }

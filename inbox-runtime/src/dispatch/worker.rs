@@ -15,7 +15,7 @@ use super::request;
 use super::settle::Settler;
 use crate::context::SessionPurpose;
 use crate::db::InboxDatabase;
-use crate::process::{Group, GroupClaims, Lookahead, Recorder, claims, process};
+use crate::process::{Group, GroupClaims, Lookahead, claims, process};
 
 /// Works until the shutdown. Returns the number of handlers that the shutdown dropped.
 pub(crate) async fn run_worker<Db: InboxDatabase>(
@@ -62,12 +62,10 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
             return settler.park(&mut first.job, &first.id, delay).boxed().await;
         }
         // If the consumer is paused or its breaker opens while the group waits, `gather` must decide again.
-        let (dispatcher, breaker) = (self.dispatcher, &group.subscriber.breaker);
-        let (must_run, was_closed) = (first.job.has_pending_writes(), breaker.is_closed());
-        let may_start = &|| {
-            let has_opened = was_closed && !breaker.is_closed();
-            must_run || !(has_opened || dispatcher.is_paused(handler.spec.consumer))
-        };
+        let (dispatcher, must_run) = (self.dispatcher, first.job.has_pending_writes());
+        let guard = dispatcher.breakers.guard(&first.job);
+        let may_start =
+            &|| must_run || !(guard.has_opened() || dispatcher.is_paused(handler.spec.consumer));
         if first.job.route.has_clients() {
             let running = Box::pin(request::run(
                 &mut settler.conn,
@@ -77,8 +75,7 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
                 may_start,
             ));
             let outcome = running.await;
-            first.job.inform_breaker(outcome);
-            return first.job.record(Some(&first.id), outcome);
+            return settler.record(&mut first.job, &first.id, outcome).await;
         }
         let lookahead = &mut Reservation {
             dispatcher,
@@ -89,14 +86,9 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let messages = messages.map(|entry| (entry.job.message(), &entry.id));
         let permit = group.permit.take();
         let messages = Group::new(handler, messages, group.is_fresh, permit, may_start);
-        let outcomes = process(&mut settler.conn, messages, lookahead, &mut Recorder).await;
-        for (position, outcome) in outcomes.into_iter().enumerate() {
-            let entry = &mut group.entries[position];
-            entry.job.inform_breaker(outcome);
-            match settler.parking_delay(&entry.job, outcome) {
-                Some(delay) => settler.park(&mut entry.job, &entry.id, delay).boxed().await,
-                None => entry.job.record(Some(&entry.id), outcome),
-            }
+        let outcomes = process(&mut settler.conn, messages, lookahead, &mut { guard }).await;
+        for (entry, outcome) in group.entries.iter_mut().zip(outcomes) {
+            settler.record(&mut entry.job, &entry.id, outcome).await;
         }
     }
 

@@ -288,8 +288,8 @@ impl<'a> Member<'a> {
 }
 
 impl<'a, Db: InboxDatabase> Group<'a, Db> {
-    /// Groups one or more messages of one tenant with distinct ids. Probes, reruns, redeliveries and messages with
-    /// options must be alone.
+    /// Groups one or more messages of one tenant with distinct ids. Reruns, redeliveries and messages with options must
+    /// be alone.
     ///
     /// Without a `permit`, the claim stage acquires one.
     pub(crate) fn new(

@@ -37,8 +37,6 @@ pub(crate) struct Message<'a> {
     pub(crate) earlier_deliveries: u32,
     /// Whether the source flags its redeliveries.
     pub(crate) is_from_broker: bool,
-    /// The message tests whether its handler works. If it fails, no attempt is counted and no dead letter is written.
-    pub(crate) is_probe: bool,
     pub(crate) revocation: Option<&'a dyn Revocable>,
     pub(crate) options: Options<'a>,
     pub(crate) history: &'a mut History,
@@ -83,7 +81,6 @@ impl<'a> Message<'a> {
             is_redelivered: false,
             earlier_deliveries: 0,
             is_from_broker: false,
-            is_probe: false,
             revocation: None,
             options: Options::default(),
             history,
@@ -165,14 +162,13 @@ impl<'a> Message<'a> {
             Ok(Finished::Stored) => ("stored", Some(Event::Stored)),
             // A failure is counted when it is written, because the message may then be parked or dead-lettered.
             Err(Cause::Failed { .. }) => ("retry", None),
-            Err(Cause::ProbeFailed) => ("probe_failed", None),
             Err(Cause::Fault(Fault::Conflict)) => ("undecided", Some(Event::Conflict)),
             Err(Cause::Postponed(Fault::Conflict)) => {
                 // A handler that never gets past its conflicts must still raise an alert.
                 self.counters.record_setback();
                 ("undecided", Some(Event::Conflict))
             }
-            Err(Cause::Postponed(Fault::NotReady)) => ("postponed", None),
+            Err(Cause::Postponed(Fault::NotReady | Fault::Deploy)) => ("postponed", None),
             Err(Cause::Fault(_) | Cause::Postponed(_)) => {
                 ("undecided", Some(Event::Infrastructure))
             }

@@ -34,8 +34,6 @@ pub(crate) struct Retry {
 pub(crate) enum Cause {
     /// The handler failed. `chose_delay` is `true` if it asked for the delay.
     Failed { attempts: u32, chose_delay: bool },
-    /// The message was a [probe](super::Message::is_probe), and it failed.
-    ProbeFailed,
     /// A fault is likely to pass soon, or affects all messages alike.
     Fault(Fault),
     /// A lasting fault affects this message but perhaps not others, so it should make room for them.
@@ -71,6 +69,8 @@ pub(crate) enum Fault {
     Hook,
     /// The handler has postponed the message.
     NotReady,
+    /// The caller has seen every recent message fail, so it blames the running version instead of this message.
+    Deploy,
 }
 
 impl Retry {

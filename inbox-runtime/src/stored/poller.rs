@@ -1,15 +1,14 @@
 //! Polls the database for due messages and its clock. When idle, that is one statement that takes no locks.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use inbox_core::__internal::ErrorClass;
 
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::db::{FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
-use crate::dispatch::{Dispatcher, Route};
+use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
 
 /// The shortest pause between two polls.
@@ -22,19 +21,14 @@ pub(crate) struct Poller<Db: InboxDatabase> {
     full_polls: FullPolls,
     /// Where the next poll starts, unless it is a full poll.
     position: Position,
-    routes: Vec<Route<Db>>,
-    /// The requests to close a breaker that the last poll found. Those of the first poll predate this process.
-    breaker_closings: Option<BTreeSet<(String, SystemTime)>>,
 }
 
 impl<Db: InboxDatabase> Poller<Db> {
-    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>, routes: Vec<Route<Db>>) -> Self {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
         Self {
             consumers: dispatcher.backlog.subscriptions(),
             full_polls: FullPolls::new(Duration::ZERO),
             position: Position::START,
-            routes,
-            breaker_closings: None,
             dispatcher,
         }
     }
@@ -105,16 +99,7 @@ impl<Db: InboxDatabase> Poller<Db> {
         dispatcher.backlog.record_horizon(found.horizon);
         dispatcher.cx.clock.record(found.now);
         dispatcher.apply_controls(found.paused, found.standbys, began);
-        let known = self
-            .breaker_closings
-            .as_ref()
-            .unwrap_or(&found.breaker_closings);
-        for (consumer, _) in found.breaker_closings.difference(known) {
-            for route in &self.routes {
-                route.close_breakers(consumer);
-            }
-        }
-        self.breaker_closings = Some(found.breaker_closings);
+        dispatcher.breakers.apply_closings(found.breaker_closings);
         let all_rows = lanes.iter().flat_map(|lane| [&lane.new, &lane.retries]);
         for (rows, first_due) in all_rows.zip(found.first_due.into_flattened()) {
             if let Some(position) = first_due {

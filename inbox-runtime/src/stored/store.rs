@@ -112,7 +112,7 @@ async fn enqueue<Db: InboxDatabase>(
     match Placement::of(&job) {
         Ok(placement) => queues[placement.subscriber.lane].push(job, placement),
         Err(_) if job.is_revoked() => {}
-        Err(why) if job.check_due() && job.admit() => {
+        Err(why) if job.check_due() && settler.dispatcher.breakers.admit(&mut job) => {
             settler.settle_invalid(Taken::unowned(job), why).await;
         }
         Err(_) => settler.settle([Taken::unowned(job)]).await,
@@ -159,8 +159,9 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
             Err(_) if count > 1 => Err(Retry::new(Cause::Regroup(count.div_ceil(2)))),
             Err(retry) => Err(*retry),
         };
-        arrival.job.inform_breaker(outcome);
-        arrival.job.record(Some(&arrival.placement.id), outcome);
+        settler
+            .record(&mut arrival.job, &arrival.placement.id, outcome)
+            .await;
     }
     // Also for duplicates, which our own in-doubt commit may have stored.
     if results.is_ok() {

@@ -44,6 +44,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
         FoundClaim::Foreign if group.members[0].message.rerun.is_none() => Err(Retry::ALONE),
         _ => {
             let action = decide(facts(group, failure));
+            group.members[0].message.history.last_error = Some(failure.text.clone());
             recovery.failed(conn, group, action, &failure.text).await
         }
     }
@@ -91,7 +92,6 @@ fn facts<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Facts {
         is_lasting: failure.is_lasting || message.uncounted_try() >= backoff::PERSISTENT_AFTER,
         has_conflict_runs_left: message.history.conflicts + 1
             < group.handler.retry.max_conflict_runs,
-        is_probe: message.is_probe,
     }
 }
 
@@ -103,7 +103,6 @@ pub(super) async fn apply<Db: InboxDatabase>(
     failure: &FailureText,
 ) -> Outcome {
     let (handler, member) = group.first();
-    member.message.history.last_error = Some(failure.clone());
     let (message, text) = (&member.message, failure.as_str());
     match action {
         Action::Retry(fault) => Err(retry(handler, message, fault, text)),
@@ -111,18 +110,6 @@ pub(super) async fn apply<Db: InboxDatabase>(
         Action::Wait(delay) => {
             tracing::info!(reason = text, ?delay, "the handler postponed the message");
             Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay))
-        }
-        Action::FailProbe { retry_after } => {
-            log_limited!(
-                warn,
-                handler.spec.name,
-                failure = text,
-                "the probe failed; no attempt is counted"
-            );
-            Err(Retry {
-                cause: Cause::ProbeFailed,
-                after: retry_after,
-            })
         }
         Action::DeadLetter(reason) => {
             dead_letter::failed(conn, handler, member, reason, failure).await
@@ -167,7 +154,7 @@ fn retry<Db: InboxDatabase>(
             alerts.report_fault(AlertKind::ArgumentMissing, &what, failure);
             retry.after(MISCONFIGURED_DELAY)
         }
-        Fault::OwnStatement | Fault::Outage | Fault::InboxTable | Fault::Hook | Fault::NotReady => {
+        _ => {
             log_limited!(
                 warn,
                 handler.spec.name,

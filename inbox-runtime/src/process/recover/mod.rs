@@ -23,7 +23,7 @@ pub(crate) use self::policy::Action;
 use super::connection::Connection;
 use super::failure::{Abort, Blocked};
 use super::group::Group;
-use super::outcome::{Cause, Outcome, Retry};
+use super::outcome::{Outcome, Retry};
 use crate::db::{FailureText, FoundClaim, InboxDatabase, Session};
 
 /// Returns the outcome of a group that a stage has aborted.
@@ -37,7 +37,12 @@ pub(super) async fn recover<Db: InboxDatabase>(
         Abort::Retry(retry) => Err(retry),
         Abort::UnknownCommit(error) => in_doubt::unknown_commit(conn, group, &error).await,
         Abort::Failed(failure) => failed::failed(conn, group, &failure, recovery).await,
-        Abort::Blocked(why, session) => recovery.blocked(conn, group, why, *session).await,
+        Abort::Blocked(why, session) => {
+            if let Blocked::Undecodable(text) = &why {
+                group.members[0].message.history.last_error = Some(text.clone());
+            }
+            recovery.blocked(conn, group, why, *session).await
+        }
         Abort::Collision => recovery.collision(conn, group).await,
     }
 }
@@ -94,14 +99,7 @@ impl<Db: InboxDatabase> Recovery<Db> for Recorder {
         session: Session<Db>,
     ) -> Outcome {
         let (handler, member) = group.first();
-        if let Blocked::Undecodable(text) = &why {
-            member.message.history.last_error = Some(text.clone());
-        }
         match why {
-            Blocked::Undecodable(_) | Blocked::Exhausted if member.message.is_probe => {
-                conn.roll_back(session).await;
-                Err(Retry::new(Cause::ProbeFailed))
-            }
             // This claim may not have looked for a parked copy, so make another.
             Blocked::Late => {
                 conn.roll_back(session).await;

@@ -21,7 +21,6 @@ pub(super) struct Facts {
     pub(super) has_conflict_runs_left: bool,
     /// Whether another connection is unlikely to help.
     pub(super) is_lasting: bool,
-    pub(super) is_probe: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +31,6 @@ pub(crate) enum Action {
     Postpone(Fault),
     /// Waits for as long as the handler asked, without counting an attempt.
     Wait(Duration),
-    /// Reports the failure of a probe, without counting an attempt.
-    FailProbe { retry_after: Option<Duration> },
     /// Dead-letters the message immediately.
     DeadLetter(DeadLetterReason),
     /// Counts an attempt. By default, a permanent failure gets fewer attempts.
@@ -52,14 +49,12 @@ pub(super) fn decide(facts: Facts) -> Action {
             Action::Postpone(fault)
         }
     };
-    let class = classify(facts.kind, facts.cause);
-    let retry_after = match class {
-        Class::Retryable(delay) => delay,
-        _ => None,
+    let count = |retry_after, is_permanent| Action::CountAttempt {
+        retry_after,
+        is_permanent,
     };
-    match class {
+    match classify(facts.kind, facts.cause) {
         Class::Infrastructure(fault) => match fault {
-            Fault::Schema if facts.is_probe => Action::FailProbe { retry_after },
             Fault::Connection | Fault::Schema => retry_if(!facts.is_lasting, fault),
             Fault::Conflict => retry_if(facts.has_conflict_runs_left, fault),
             Fault::OwnStatement | Fault::Configuration => Action::Retry(fault),
@@ -67,12 +62,9 @@ pub(super) fn decide(facts: Facts) -> Action {
         },
         Class::Rejected => Action::DeadLetter(DeadLetterReason::Rejected),
         Class::Postponed(delay) => Action::Wait(delay.max(MIN_REQUESTED_DELAY)),
-        _ if facts.is_probe => Action::FailProbe { retry_after },
         Class::Undecodable => Action::DeadLetter(DeadLetterReason::Undecodable),
-        Class::Retryable(_) | Class::Permanent => Action::CountAttempt {
-            retry_after,
-            is_permanent: class == Class::Permanent,
-        },
+        Class::Retryable(retry_after) => count(retry_after, false),
+        Class::Permanent => count(None, true),
     }
 }
 
@@ -92,10 +84,8 @@ mod tests {
     fn only_the_failure_of_the_message_or_its_handler_costs_an_attempt() {
         let (error, minute) = (Handler(None), Some(Duration::from_secs(60)));
         let count = |retry_after, is_permanent| Action::CountAttempt { retry_after, is_permanent };
-        let fail_probe = |retry_after| Action::FailProbe { retry_after };
-        let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, is_lasting: false, is_probe: false };
+        let first = |kind, cause| Facts { kind, cause, has_conflict_runs_left: true, is_lasting: false };
         let lasting = |kind, cause| Facts { has_conflict_runs_left: false, is_lasting: true, ..first(kind, cause) };
-        let probe = |kind, cause| Facts { is_probe: true, ..first(kind, cause) };
         let table = [
             (first(error, None),                        count(None, false)),
             (first(error, Some(Other)),                 count(None, false)),
@@ -117,15 +107,6 @@ mod tests {
             (first(Rejected, Some(InboxTable)),         Postpone(Fault::InboxTable)),
             (lasting(Infrastructure, None),             Retry(Fault::OwnStatement)),
             (lasting(Configuration, None),              Retry(Fault::Configuration)),
-
-            (probe(error, None),                        fail_probe(None)),
-            (probe(Bug, Some(Statement)),               fail_probe(None)),
-            (probe(error, Some(Schema)),                fail_probe(None)),
-            (probe(Handler(minute), None),              fail_probe(minute)),
-            (probe(Rejected, None),                     DeadLetter(DeadLetterReason::Rejected)),
-            (probe(Undecodable, None),                  fail_probe(None)),
-            (probe(Postponed(Duration::MAX), None),     Wait(HandlerError::MAX_DELAY)),
-            (probe(error, Some(Outage)),                Postpone(Fault::Outage)),
         ];
         for (facts, action) in table {
             assert_eq!(decide(facts), action, "{facts:?}");

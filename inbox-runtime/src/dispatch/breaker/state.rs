@@ -1,4 +1,4 @@
-//! The state of a circuit breaker, which `admission.rs` applies to jobs. [`CircuitBreaker`] documents its behavior.
+//! The state of one circuit breaker. It knows nothing about jobs.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -11,9 +11,8 @@ use crate::settings::CircuitBreaker;
 /// The maximum time for which a failed probe is parked.
 const MAX_PROBE_DELAY: Duration = Duration::from_mins(5);
 
-pub(crate) struct Breaker {
-    /// `None` if the breaker is disabled.
-    settings: Option<CircuitBreaker>,
+pub(in crate::dispatch) struct Breaker {
+    settings: CircuitBreaker,
     /// The permanent failures since the last success. Written only while `open` is locked.
     failures: AtomicU32,
     open: Mutex<Option<Open>>,
@@ -48,7 +47,7 @@ pub(super) enum Admission {
 }
 
 impl Breaker {
-    pub(crate) fn new(settings: Option<CircuitBreaker>, counters: &Arc<Counters>) -> Self {
+    pub(super) fn new(settings: CircuitBreaker, counters: &Arc<Counters>) -> Self {
         Self {
             settings,
             failures: AtomicU32::new(0),
@@ -59,13 +58,8 @@ impl Breaker {
         }
     }
 
-    pub(super) const fn is_enabled(&self) -> bool {
-        self.settings.is_some()
-    }
-
     pub(super) fn is_closed(&self) -> bool {
-        self.settings
-            .is_none_or(|settings| self.failures.load(Relaxed) < settings.failure_threshold)
+        self.failures.load(Relaxed) < self.settings.failure_threshold
     }
 
     pub(super) fn admit(&self, probe: Probe, now: Instant) -> Admission {
@@ -82,10 +76,7 @@ impl Breaker {
 
     /// Returns `true` if this failure opened the breaker.
     pub(super) fn on_failure(&self, now: Instant) -> bool {
-        let Some(settings) = self.settings else {
-            return false;
-        };
-        let mut open = self.lock();
+        let (settings, mut open) = (self.settings, self.lock());
         let failures = self.failures.load(Relaxed).saturating_add(1);
         self.failures.store(failures, Relaxed);
         let opens = open.is_none() && failures >= settings.failure_threshold;
@@ -159,15 +150,11 @@ mod tests {
     use super::*;
     use crate::observe::Alerts;
 
-    fn breaker(settings: Option<CircuitBreaker>) -> (Breaker, impl Fn(u64) -> Instant) {
-        let breaker = Breaker::new(settings, &Arc::new(Counters::new(Alerts::default())));
-        let start = breaker.created_at;
-        (breaker, move |ms| start + Duration::from_millis(ms))
-    }
-
     #[test]
     fn it_opens_on_failures_in_a_row_admits_one_probe_per_interval_and_closes_on_a_success() {
-        let (breaker, at) = breaker(Some(CircuitBreaker::default().failure_threshold(2)));
+        let settings = CircuitBreaker::default().failure_threshold(2);
+        let breaker = Breaker::new(settings, &Arc::new(Counters::new(Alerts::default())));
+        let at = |ms| breaker.created_at + Duration::from_millis(ms);
         assert!(!breaker.on_failure(at(0)) && !breaker.on_success(at(0)));
         assert!(!breaker.on_failure(at(0)) && breaker.is_closed());
         assert!(breaker.on_failure(at(0)) && !breaker.is_closed());
@@ -185,12 +172,5 @@ mod tests {
         assert!(breaker.on_success(at(1300)));
         assert_eq!(breaker.admit(New, at(1300)), Closed);
         assert!(breaker.has_succeeded_since(at(1200)) && !breaker.has_succeeded_since(at(1400)));
-    }
-
-    #[test]
-    fn it_never_opens_when_it_is_switched_off() {
-        let (breaker, at) = breaker(None);
-        assert!((0..100).all(|_| !breaker.on_failure(at(0))));
-        assert_eq!(breaker.admit(New, at(0)), Closed);
     }
 }
