@@ -14,13 +14,14 @@ use crate::admin::Admin;
 use crate::context::Context;
 use crate::db::InboxDatabase;
 use crate::dispatch::{
-    BrokerReceiver, Dispatcher, Job, Outcome, ProcessError, ProcessRequest, Processor, Route, nack,
+    BrokerReceiver, Dispatcher, Job, Outcome, ProcessError, ProcessRequest, Processor, nack,
     run_worker,
 };
 use crate::maintenance::{ConsumerRecords, Purge, Reporter, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
 use crate::process::Registered;
+use crate::routing::Route;
 use crate::stored::{Leaser, Poller, listen, run_store};
 use crate::task::spawn;
 

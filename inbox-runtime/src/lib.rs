@@ -143,6 +143,7 @@ pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;
 mod process;
+mod routing;
 mod serde_time;
 mod settings;
 mod signal;

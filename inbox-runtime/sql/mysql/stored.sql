@@ -31,14 +31,13 @@ VALUES {rows};
 -- name: select_due
 -- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
 -- The scan starts at the due time $3, in microseconds since 1970, and the id $4.
-SELECT id, message_id, source, headers, ordering_key, payload,
-    TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6)),
-    lost_leases,
+SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     TIMESTAMPDIFF(MICROSECOND, NULLIF(stored_at, received_at), UTC_TIMESTAMP(6)),
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', next_attempt_at),
-    rerun,
-    TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at),
-    message_type, caused_by, origin, origin_id, recipients, declined_by
+    -- The columns that tell the kind of row, which are read by name.
+    message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
+    TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros,
+    received_at IS NOT NULL AS is_stored
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= UTC_TIMESTAMP(6)

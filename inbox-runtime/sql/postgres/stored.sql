@@ -92,18 +92,17 @@ UPDATE {messages}
 SET status = 'processing', claimed_by = $3, claim_token = concat($4, id),
     claimed_at = statement_timestamp(), next_attempt_at = statement_timestamp() + $5 * interval '1 microsecond'
 WHERE id = ANY (ARRAY (SELECT id FROM due))
-RETURNING id, convert_to(message_id, 'UTF8'), convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'),
-    convert_to(ordering_key, 'UTF8'), payload,
-    (extract(epoch FROM statement_timestamp() - received_at) * 1000000)::bigint,
-    lost_leases,
+RETURNING id, convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'), payload,
+    convert_to(message_type, 'UTF8'), convert_to(caused_by, 'UTF8'), lost_leases,
     (extract(epoch FROM statement_timestamp() - NULLIF(stored_at, received_at)) * 1000000)::bigint,
     CASE WHEN id = (SELECT id FROM due OFFSET $2 - 1)
         THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END,
-    convert_to(rerun, 'UTF8'),
-    (extract(epoch FROM created_at) * 1000000)::bigint,
-    convert_to(message_type, 'UTF8'), convert_to(caused_by, 'UTF8'),
-    convert_to(origin, 'UTF8') AS origin, origin_id,
-    convert_to(recipients, 'UTF8') AS recipients, convert_to(declined_by, 'UTF8') AS declined_by;
+    -- The columns that tell the kind of row, which are read by name.
+    convert_to(message_id, 'UTF8') AS message_id, convert_to(ordering_key, 'UTF8') AS ordering_key,
+    convert_to(rerun, 'UTF8') AS rerun, convert_to(origin, 'UTF8') AS origin, origin_id,
+    convert_to(recipients, 'UTF8') AS recipients, convert_to(declined_by, 'UTF8') AS declined_by,
+    (extract(epoch FROM created_at) * 1000000)::bigint AS created_at_micros,
+    (received_at IS NOT NULL)::int AS is_stored;
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it

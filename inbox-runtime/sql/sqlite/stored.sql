@@ -32,14 +32,13 @@ VALUES {rows};
 -- name: select_due
 -- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
 -- The scan always starts at the beginning, so it returns 0 as the due time.
-SELECT id, message_id, source, headers, ordering_key, payload,
-    CAST((unixepoch('subsec') - unixepoch(received_at, 'auto', 'subsec')) * 1e6 AS INTEGER),
-    lost_leases,
+SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     CAST((unixepoch('subsec') - unixepoch(NULLIF(stored_at, received_at), 'auto', 'subsec')) * 1e6 AS INTEGER),
     0,
-    rerun,
-    CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000,
-    message_type, caused_by, origin, origin_id, recipients, declined_by
+    -- The columns that tell the kind of row, which are read by name.
+    message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
+    CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000 AS created_at_micros,
+    received_at IS NOT NULL AS is_stored
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')

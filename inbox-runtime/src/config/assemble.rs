@@ -15,7 +15,7 @@ use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::dispatch::{
     Backlog, Breakers, BrokerReceiver, Dispatcher, DueRows, Job, LaneBacklog, Processor, Queue,
-    Route, SourceChecks, Subscriber, WorkerKind,
+    SourceChecks,
 };
 use crate::inbox::Inbox;
 use crate::maintenance::{ConsumerRecords, Purge, Reporter};
@@ -25,6 +25,7 @@ use crate::observe::{
 };
 use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, Turnstiles, listens_to};
+use crate::routing::{Route, Subscriber};
 use crate::settings::{SourceConfig, SubscriptionCounter};
 use crate::stored::Poller;
 
@@ -346,10 +347,7 @@ fn register<Db: InboxDatabase>(
     Some(Arc::new(Subscriber {
         number,
         lane: consumers.iter().position(|name| *name == spec.consumer)?,
-        worker_kind: match calls {
-            Some(_) => WorkerKind::Calls,
-            None => WorkerKind::Ordinary,
-        },
+        makes_calls: calls.is_some(),
         missing_key_warning: Once::new(),
         handler,
     }))

@@ -88,7 +88,7 @@ pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 #[cfg(feature = "admin")]
 pub use tables::stored::{BlockedKey, ReassignReport, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
-    FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
+    FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
     StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
 #[cfg(feature = "admin")]
@@ -108,7 +108,7 @@ pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};
 pub(crate) use values::tenant::UNKNOWN_TENANT;
-pub(crate) use values::unidentified::{Recipients, Unidentified};
+pub(crate) use values::unidentified::Recipients;
 pub use worker::commit::{CommitOutcome, CommitRequest};
 pub(crate) use worker::durability::{Replication, Server};
 pub use worker::session::{Session, SessionConfig};

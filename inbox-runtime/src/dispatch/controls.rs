@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::dispatcher::Dispatcher;
-use super::route::Route;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Subject};
 use crate::process::Retry;
+use crate::routing::Route;
 
 impl<Db: InboxDatabase> Dispatcher<Db> {
     /// Applies the result of a query that began at `read_at`, unless a later one has overtaken it.

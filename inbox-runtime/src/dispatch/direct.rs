@@ -5,29 +5,28 @@ use std::collections::hash_map::Entry;
 use std::fmt;
 use std::iter::once;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::HandlerSpec;
 use inbox_core::__private::ProcessOne;
-use inbox_core::{Envelope, MessageId};
+use inbox_core::Envelope;
+use smallvec::smallvec;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
 use tracing::instrument::WithSubscriber as _;
 
 use super::dispatcher::{Dispatcher, Identity};
-use super::job::Unrouted;
-use super::route::{Route, Subscriber};
-use super::routing::without_handler;
 use super::wrapper::{self, Only};
 use crate::backoff;
 use crate::context::{Context, SessionPurpose};
 use crate::db::{Content, FailureText, InboxDatabase, Received};
 use crate::process::{
     self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Recorder,
-    Registered, Retry, dead_letter_invalid,
+    Registered, Retry,
 };
+use crate::routing::{Route, Target, Targets};
 use crate::settings::DIRECT;
 use crate::wording::list;
 
@@ -345,21 +344,15 @@ impl<Db: InboxDatabase> Shared<Db> {
             .map(|only| only.find(&self.handlers, &route.source));
         let only = only.transpose()?;
         let mut received = Received::new(request.envelope);
-        let (subscribers, unrouted) = match route.format.apply(&self.cx, &mut received).await {
-            Ok(()) => {
-                let subscribers = Self::subscribers(route, received.envelope(), only)?;
-                let unrouted = subscribers
-                    .is_empty()
-                    .then(|| without_handler(route, received.envelope()));
-                (subscribers, unrouted)
-            }
+        let targets = match route.format.apply(&self.cx, &mut received).await {
+            Ok(()) => Self::targets(route, received.envelope(), only)?,
             Err(error) => match error.postpone(&self.cx, &route.source, None) {
                 Some(delay) => return Ok(Outcome::Retry(delay)),
                 None if only.is_some() => {
                     let reason = error.text().to_owned();
                     return Err(ProcessError::Untransformed { reason });
                 }
-                None => (Vec::new(), Some(Unrouted::Untransformed(Box::new(error)))),
+                None => smallvec![Target::unrouted(Invalid::Untransformed(error))],
             },
         };
         let mut call = Call {
@@ -370,12 +363,8 @@ impl<Db: InboxDatabase> Shared<Db> {
             is_redelivered: request.is_redelivered,
         };
         let mut outcome = Outcome::Ignored;
-        if let Some(why) = unrouted.filter(|why| !matches!(why, Unrouted::Ignored)) {
-            let target = Err((None, why.into()));
-            outcome = call.run(target, &mut History::default()).await;
-        }
-        for subscriber in subscribers {
-            outcome = outcome.max(self.run_handler(&mut call, subscriber).await);
+        for target in &targets {
+            outcome = outcome.max(self.run(&mut call, target).await);
         }
         let limit = self.cx.settings.commit_timeout;
         if !matches!(outcome, Outcome::Retry(_)) && !call.conn.is_replicated(limit).await {
@@ -384,19 +373,15 @@ impl<Db: InboxDatabase> Shared<Db> {
         Ok(outcome)
     }
 
-    async fn run_handler(&self, call: &mut Call<'_, Db>, subscriber: &Subscriber<Db>) -> Outcome {
-        let handler = &*subscriber.handler;
-        let (id, created_at) = match call.route.identify(call.content.envelope, &handler.spec) {
-            Ok(identified) => identified,
-            Err(problem) => {
-                let target = Err((Some(handler), problem));
-                return call.run(target, &mut History::default()).await;
-            }
+    /// Runs one consumer's part of a message, with the history of its earlier calls.
+    async fn run(&self, call: &mut Call<'_, Db>, target: &Target<Db>) -> Outcome {
+        let Target::Handler { subscriber, id, .. } = target else {
+            return call.run(target, &mut History::default()).await;
         };
-        let identity = (handler.consumer.clone(), id.clone());
+        let identity = (subscriber.handler.consumer.clone(), id.clone());
         let _in_flight = self.in_flight.enter(identity.clone()).await;
         let mut history = self.histories().remove(&identity).unwrap_or_default();
-        let outcome = call.run(Ok((handler, id, created_at)), &mut history).await;
+        let outcome = call.run(target, &mut history).await;
         match outcome {
             Outcome::Processed => self.dispatcher.breakers.record_direct(subscriber),
             Outcome::Retry(_) if history.has_unwritten_state() || history.uncounted_tries > 0 => {
@@ -429,12 +414,12 @@ impl<Db: InboxDatabase> Shared<Db> {
         })
     }
 
-    /// Returns the handlers that take a message, or `only` one of them.
-    fn subscribers<'r>(
-        route: &'r Route<Db>,
+    /// Routes a message to the handlers that take it, or to `only` one of them.
+    fn targets(
+        route: &Route<Db>,
         envelope: &Envelope,
         only: Option<&HandlerSpec>,
-    ) -> Result<Vec<&'r Subscriber<Db>>, ProcessError> {
+    ) -> Result<Targets<Db>, ProcessError> {
         let type_name = envelope.type_name();
         if let Some(only) = only {
             wrapper::check_type(only, type_name.as_deref())?;
@@ -448,14 +433,13 @@ impl<Db: InboxDatabase> Shared<Db> {
             if spec.is_stored() {
                 return Err(ProcessError::StoredHandler { handler: spec.name });
             }
-            subscribers.push(&**subscriber);
+            subscribers.push(subscriber);
         }
-        for subscriber in &subscribers {
-            subscriber
-                .handler
-                .count_delivery(&route.source, type_name.as_deref());
+        if subscribers.is_empty() {
+            return Ok(route.without_handler(envelope).into_iter().collect());
         }
-        Ok(subscribers)
+        let target = |it| route.target_of_delivery(envelope, type_name.as_deref(), it);
+        Ok(subscribers.into_iter().map(target).collect())
     }
 }
 
@@ -493,12 +477,6 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-/// A handler with the message's id and creation time, or the reason why the message cannot be given to a handler.
-type Target<'h, Db> = Result<
-    (&'h Registered<Db>, MessageId, Option<SystemTime>),
-    (Option<&'h Registered<Db>>, Invalid),
->;
-
 struct Call<'a, Db: InboxDatabase> {
     dispatcher: &'a Dispatcher<Db>,
     conn: Connection<'a, Db>,
@@ -509,10 +487,8 @@ struct Call<'a, Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> Call<'_, Db> {
     /// Makes passes for one consumer until the message is finished or has to wait.
-    async fn run(&mut self, target: Target<'_, Db>, history: &mut History) -> Outcome {
-        let handler = target
-            .as_ref()
-            .map_or_else(|(handler, _)| *handler, |(handler, ..)| Some(*handler));
+    async fn run(&mut self, target: &Target<Db>, history: &mut History) -> Outcome {
+        let handler = target.handler();
         let mut repeats = 0;
         loop {
             if let Err(why) = self.dispatcher.refresh_controls().await {
@@ -521,15 +497,17 @@ impl<Db: InboxDatabase> Call<'_, Db> {
             if handler.is_some_and(|handler| self.dispatcher.is_paused(handler.spec.consumer)) {
                 return Outcome::Retry(self.conn.cx.settings.poll_interval);
             }
-            let why = match self.pass(&target, history).await {
+            let why = match self.pass(target, history).await {
                 Ok(Finished::Processed) => return Outcome::Processed,
                 Ok(Finished::Duplicate) => return Outcome::Duplicate,
                 Ok(Finished::DeadLetter(_) | Finished::Discarded) => {
-                    return match &target {
-                        Ok(_) | Err((_, Invalid::Untransformed(_))) => Outcome::DeadLettered,
-                        Err((_, invalid)) => {
-                            Outcome::Unroutable(self.explain(handler, invalid).as_str().to_owned())
+                    return match target {
+                        Target::Unidentified(_, why) | Target::Unrouted(why)
+                            if !matches!(**why, Invalid::Untransformed(_)) =>
+                        {
+                            Outcome::Unroutable(self.explain(handler, why).as_str().to_owned())
                         }
+                        _ => Outcome::DeadLettered,
                     };
                 }
                 // A copy is waiting in the database. It has not finished, so the caller cannot rely on it.
@@ -551,40 +529,33 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         self.route.explain(self.content.envelope, spec, invalid)
     }
 
-    async fn pass(&mut self, target: &Target<'_, Db>, history: &mut History) -> process::Outcome {
-        let (route, content) = (self.route, self.content);
-        let (handler, id) = match target {
-            Ok((handler, id, _)) => (Some(*handler), Some(id)),
-            Err((handler, _)) => (*handler, None),
-        };
+    async fn pass(&mut self, target: &Target<Db>, history: &mut History) -> process::Outcome {
+        let (route, content, handler) = (self.route, self.content, target.handler());
         let mut message = route.message(content, handler, history);
         message.is_redelivered = self.is_redelivered;
         let outcome = match target {
-            Ok((handler, id, created_at)) => {
+            Target::Handler {
+                subscriber,
+                id,
+                created_at,
+            } => {
+                let handler = &subscriber.handler;
                 message.created_at = *created_at;
                 let may_start = &|| !self.dispatcher.is_paused(handler.spec.consumer);
                 let group = Group::new(handler, once((message, id)), false, None, may_start);
                 process::process(&mut self.conn, group, &mut NoLookahead, &mut Recorder).await[0]
             }
-            Err((_, invalid)) => {
-                let from = handler.and_then(|handler| handler.spec.id);
-                let id = route.id_of(content.envelope, from).ok();
-                let tenant = route.tenant_of(content.envelope).ok().flatten();
-                let (text, conn) = (self.explain(handler, invalid), &mut self.conn);
-                dead_letter_invalid(
-                    conn,
-                    &message,
-                    id,
-                    tenant,
-                    invalid,
-                    &text,
-                    &route.recipients,
-                )
-                .await
+            Target::Unidentified(_, why) | Target::Unrouted(why) => {
+                let text = self.explain(handler, why);
+                route
+                    .dead_letter(&mut self.conn, &message, why, &text)
+                    .await
             }
         };
         self.conn.release();
-        route.message(content, handler, history).report(id, outcome);
+        route
+            .message(content, handler, history)
+            .report(target.id(), outcome);
         outcome
     }
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 use inbox_core::Envelope;
 use inbox_core::adapter::{Gap, Source};
 
-use super::route::Route;
 use super::source_checks::ask;
 use crate::backoff;
 use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
@@ -14,6 +13,7 @@ use crate::context::Context;
 use crate::db::{InboxDatabase, Received, ReportRows, StatisticsRows};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Subject};
+use crate::routing::Route;
 
 const INTERVAL: Duration = Duration::from_secs(15);
 

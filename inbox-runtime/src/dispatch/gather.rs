@@ -8,13 +8,13 @@ use inbox_core::MessageId;
 use smallvec::SmallVec;
 
 use super::dispatcher::{Dispatcher, Identity};
-use super::job::{Job, Status, Unrouted};
+use super::job::{Job, Status};
 use super::queue::{InFlightGuard, Ordered as _, Taken};
-use super::route::Subscriber;
 use super::wait::Wait;
 use crate::context::Permit;
 use crate::db::InboxDatabase;
 use crate::process::Invalid;
+use crate::routing::{Subscriber, Target};
 
 /// A worker's next unit of work.
 pub(super) enum Work<Db: InboxDatabase> {
@@ -59,7 +59,7 @@ pub(super) fn gather<Db: InboxDatabase>(
     }
     if !job.has_pending_writes() {
         if job.route.is_closed.load(Relaxed)
-            || matches!(&job.subscriber, Ok(it) if dispatcher.is_paused(it.handler.spec.consumer))
+            || matches!(job.target.handler(), Some(it) if dispatcher.is_paused(it.spec.consumer))
         {
             job.status = Status::Held(Wait::Source(None));
             return Some(Work::Settle(job));
@@ -68,14 +68,12 @@ pub(super) fn gather<Db: InboxDatabase>(
             return Some(Work::Settle(job));
         }
     }
-    let subscriber = match job.subscriber.clone() {
-        Ok(subscriber) => subscriber,
-        Err(Unrouted::Ignored) => return Some(Work::Settle(job)),
-        Err(why) => return Some(Work::Invalid(job, why.into())),
-    };
-    let id = match job.id() {
-        Ok(id) => id,
-        Err(problem) => return Some(Work::Invalid(job, problem)),
+    let (subscriber, id) = match &job.target {
+        Target::Handler { subscriber, id, .. } => (Arc::clone(subscriber), id.clone()),
+        Target::Unidentified(_, why) | Target::Unrouted(why) => {
+            let why = Invalid::clone(why);
+            return Some(Work::Invalid(job, why));
+        }
     };
     let mut group = JobGroup {
         is_fresh: job.is_fresh(),
@@ -137,11 +135,11 @@ impl<Db: InboxDatabase> JobGroup<Db> {
         let limit = job.group_limit.unwrap_or(usize::MAX).min(self.limit);
         let fits = self.entries.len() < limit
             && job.status == Status::Ready
-            && matches!(&job.subscriber, Ok(own) if Arc::ptr_eq(own, &self.subscriber))
+            && matches!(job.target.subscriber(), Some(own) if Arc::ptr_eq(own, &self.subscriber))
             && job.tenant() == self.tenant()
             && !job.is_to_be_stored()
             && !job.is_revoked();
-        if fits && let Ok(id) = job.id() {
+        if fits && let Some(id) = job.target.id().cloned() {
             self.limit = limit;
             self.is_fresh &= job.is_fresh();
             let entry = enter(dispatcher, &self.subscriber, id, job);

@@ -1,4 +1,5 @@
-//! Applies a source's format to its deliveries, and passes them to routing in the order of their arrival.
+//! Turns a source's deliveries into jobs, in the order of their arrival. It applies the source's format, and submits one
+//! job for each [`Target`].
 //!
 //! Transforms run concurrently in a separate task, so that they delay neither polling nor the renewal of leases.
 //!
@@ -7,6 +8,7 @@
 //! any other such message, unless parking would break stored mode's order.
 
 use std::collections::VecDeque;
+use std::iter::repeat_n;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,15 +16,16 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use inbox_core::__internal::Mode;
 use inbox_core::Envelope;
+use smallvec::smallvec;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dispatcher::Dispatcher;
+use super::job::Job;
 use super::receipt::Receipt;
-use super::route::Route;
-use super::routing::enqueue;
-use super::settle::nack_unrouted;
+use super::settle::{ack_ignored, nack_unrouted};
 use crate::db::{InboxDatabase, Received};
-use crate::process::{Revocable as _, TransformError};
+use crate::process::{Invalid, Revocable as _, TransformError};
+use crate::routing::{Route, Target, Targets};
 use crate::task::{spawn, timeout};
 
 type Arrival = (Received, Receipt);
@@ -68,14 +71,56 @@ impl<Db: InboxDatabase> Intake<Db> {
             enqueue(&self.dispatcher, &self.route, received, receipt, formatted);
         }
     }
+
+    /// Accepts a row whose headers are corrupted, which can only be dead-lettered.
+    pub(crate) fn accept_unreadable(&self, received: Received, receipt: Receipt, problem: String) {
+        let targets = smallvec![Target::unrouted(Invalid::UnreadableRow(problem))];
+        submit(&self.dispatcher, &self.route, received, receipt, targets);
+    }
+}
+
+/// Routes a delivery after its format was applied.
+fn enqueue<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    route: &Arc<Route<Db>>,
+    received: Received,
+    receipt: Receipt,
+    formatted: Result<(), TransformError>,
+) {
+    let targets = match formatted {
+        Ok(()) => route.targets(&received, receipt.row.as_deref()),
+        Err(error) => smallvec![Target::unrouted(Invalid::Untransformed(error))],
+    };
+    if targets.is_empty() {
+        let (cx, route) = (Arc::clone(&dispatcher.cx), Arc::clone(route));
+        // The prefetch bounds these tasks, and the shutdown waits for their slots.
+        spawn(ack_ignored(cx, route, receipt, received));
+    } else {
+        submit(dispatcher, route, received, receipt, targets);
+    }
+}
+
+fn submit<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    route: &Arc<Route<Db>>,
+    received: Received,
+    mut receipt: Receipt,
+    targets: Targets<Db>,
+) {
+    receipt.jobs = targets.len();
+    // The last job gets the original. Only jobs may hold the receipt, because its last holder settles it.
+    let copies = repeat_n((received, Arc::new(receipt)), targets.len());
+    for ((received, receipt), target) in copies.zip(targets) {
+        dispatcher.submit(Job::new(received, Arc::clone(route), receipt, target));
+    }
 }
 
 /// Returns `true` for a broker's delivery, and for a replayed one that has yet to be identified.
 fn has_order(receipt: &Receipt) -> bool {
     match &receipt.row {
         Some(row) => row
-            .unidentified
-            .as_ref()
+            .kind
+            .unidentified()
             .is_some_and(|it| it.dead_letter().is_some()),
         None => receipt.is_from_broker(),
     }

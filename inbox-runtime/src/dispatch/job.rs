@@ -6,27 +6,22 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::MessageId;
 use inbox_core::adapter::Reply;
-use inbox_core::extract::UnreadablePayload;
 use inbox_core::outbox::AfterDeadLetter;
 
 use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
-use super::route::{Route, Subscriber};
 use super::wait::{DeliveryFacts, Wait};
 use crate::db::{FailureText, InboxDatabase, Received};
 use crate::process::{
     Cause, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
-    TransformError,
 };
+use crate::routing::{Route, Target};
 
 pub(crate) struct Job<Db: InboxDatabase> {
     pub(crate) received: Received,
     pub(crate) route: Arc<Route<Db>>,
     pub(super) receipt: Arc<Receipt>,
-    pub(crate) subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
-    /// The message's id, or the reason why no handler can claim it.
-    pub(super) id: Result<MessageId, Box<Invalid>>,
-    pub(crate) created_at: Option<SystemTime>,
+    pub(crate) target: Target<Db>,
     pub(crate) ordering_key: Option<OrderingKey>,
     /// The size of the largest group that the job may join. `None` for a [fresh](Self::is_fresh) job.
     pub(crate) group_limit: Option<usize>,
@@ -40,30 +35,6 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(super) park_until: Option<Instant>,
     /// Belongs to [`request`](super::request).
     pub(super) reply: Option<Box<Reply>>,
-}
-
-/// The action for a message that matches no handler.
-#[derive(Clone)]
-pub(crate) enum Unrouted {
-    /// Acknowledge it without writing anything.
-    Ignored,
-    /// Dead-letter it with this explanation, unless it is in an unrouted row and another consumer may take it.
-    NoHandler(String),
-    /// Like `NoHandler`, but the payload that holds its type is damaged.
-    UnreadableType(UnreadablePayload),
-    /// Dead-letter it or make it wait, because its transform failed.
-    Untransformed(Box<TransformError>),
-}
-
-impl From<Unrouted> for Invalid {
-    fn from(why: Unrouted) -> Self {
-        match why {
-            Unrouted::NoHandler(why) => Self::NoHandler(why),
-            Unrouted::UnreadableType(why) => Self::UnreadableType(why),
-            Unrouted::Ignored => Self::NoHandler("messages of its type are ignored".to_owned()),
-            Unrouted::Untransformed(error) => Self::Untransformed(*error),
-        }
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,47 +54,32 @@ impl<Db: InboxDatabase> Job<Db> {
         received: Received,
         route: Arc<Route<Db>>,
         receipt: Arc<Receipt>,
-        subscriber: Result<Arc<Subscriber<Db>>, Unrouted>,
+        target: Target<Db>,
     ) -> Self {
-        let is_rerun = receipt.row.as_ref().is_some_and(|row| row.rerun.is_some());
+        let row = receipt.row.as_deref();
+        let is_rerun = row.is_some_and(|row| row.kind.rerun().is_some());
         let runs_alone = is_rerun || receipt.is_redelivered || route.has_clients();
         let mut history = History::default();
         history.failing_since = receipt
             .waited()
             .and_then(|waited| receipt.at.checked_sub(waited));
-        let row = receipt.row.as_deref();
         let is_retry = match row {
             Some(row) => row.is_retry,
             // No retry waits at a source without delays. Its redeliveries follow a restart, and keep their order.
             None => receipt.is_redelivered && route.capabilities.max_delay.is_some(),
         };
-        let stored_time = row.and_then(|row| row.created_at);
-        let identified = match (&subscriber, row.and_then(|row| row.id.clone())) {
-            (Ok(_), Some(id)) => Ok((id, stored_time)),
-            (Ok(subscriber), None) => route.identify(received.envelope(), &subscriber.handler.spec),
-            (Err(why), _) => Err(why.clone().into()),
-        };
-        let (id, created_at) = match identified {
-            Ok((id, created_at)) => (Ok(id), created_at),
-            Err(invalid) => (Err(Box::new(invalid)), stored_time),
-        };
         Self {
-            status: match subscriber {
-                Err(Unrouted::Ignored) => Status::Finished,
-                _ => Status::Ready,
-            },
-            ordering_key: subscriber.as_ref().ok().and_then(|subscriber| {
-                let key = route.ordering_key(received.envelope(), id.as_ref().ok(), subscriber)?;
+            status: Status::Ready,
+            ordering_key: target.subscriber().and_then(|subscriber| {
+                let key = route.ordering_key(received.envelope(), target.id(), subscriber)?;
                 Some(OrderingKey::of(&key))
             }),
-            id,
-            created_at,
             group_limit: runs_alone.then_some(1),
             is_retry,
             received,
             route,
             receipt,
-            subscriber,
+            target,
             history,
             is_probe: false,
             park_until: None,
@@ -133,16 +89,12 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Lends the job to [`process`](crate::process).
     pub(crate) fn message(&mut self) -> Message<'_> {
-        let blocks_ordering_key = self.blocks_ordering_key();
-        let handler = self.subscriber.as_ref().ok().map(|it| &*it.handler);
+        let (created_at, blocks_ordering_key) = (self.created_at(), self.blocks_ordering_key());
+        let (row, handler) = (self.receipt.row.as_deref(), self.target.handler());
         Message {
-            created_at: self.created_at,
-            row: self.receipt.row.as_deref(),
-            rerun: self
-                .receipt
-                .row
-                .as_deref()
-                .and_then(|row| row.rerun.as_deref()),
+            created_at,
+            row,
+            rerun: row.and_then(|row| row.kind.rerun()),
             blocks_ordering_key,
             is_redelivered: self.receipt.is_redelivered,
             earlier_deliveries: self.receipt.earlier_deliveries,
@@ -154,8 +106,16 @@ impl<Db: InboxDatabase> Job<Db> {
         }
     }
 
+    /// Returns the creation time under which the message is claimed.
+    pub(crate) fn created_at(&self) -> Option<SystemTime> {
+        match self.target {
+            Target::Handler { created_at, .. } => created_at,
+            _ => self.row()?.kind.identified()?.created_at,
+        }
+    }
+
     fn blocks_ordering_key(&self) -> bool {
-        let Some(row) = self.row().filter(|row| row.ordering_key.is_some()) else {
+        let Some(row) = self.row().filter(|row| row.kind.ordering_key().is_some()) else {
             return false;
         };
         let asks_to = |handler: &Arc<Registered<Db>>| {
@@ -164,9 +124,13 @@ impl<Db: InboxDatabase> Job<Db> {
                 && spec.order_by.is_some()
                 && spec.after_dead_letter == AfterDeadLetter::Block
         };
-        match &self.subscriber {
-            Ok(subscriber) => asks_to(&subscriber.handler),
-            Err(_) => row.unreadable.is_none() && self.route.handlers().any(asks_to),
+        match &self.target {
+            Target::Handler { subscriber, .. } | Target::Unidentified(subscriber, _) => {
+                asks_to(&subscriber.handler)
+            }
+            Target::Unrouted(why) => {
+                !matches!(**why, Invalid::UnreadableRow(_)) && self.route.handlers().any(asks_to)
+            }
         }
     }
 
@@ -174,42 +138,29 @@ impl<Db: InboxDatabase> Job<Db> {
         self.receipt.row.as_deref()
     }
 
-    /// Returns the id under which the job's handler claims the message.
-    pub(crate) fn id(&self) -> Result<MessageId, Invalid> {
-        self.id.clone().map_err(|invalid| *invalid)
+    /// Returns `true` if the message has just been routed or identified, and no row records that yet.
+    fn is_new(&self) -> bool {
+        self.row().is_none_or(|row| row.kind.identified().is_none())
     }
 
     /// Describes all problems of a message that cannot be given to a handler.
     pub(super) fn explain(&self, invalid: &Invalid) -> FailureText {
-        // Such a row keeps the values that it was stored with.
-        if self.row().is_some_and(|row| row.unidentified.is_none()) {
+        // A row keeps the values that it was stored with.
+        if !self.is_new() {
             return invalid.text();
         }
-        let spec = self.subscriber.as_ref().ok().map(|it| &it.handler.spec);
+        let spec = self.target.handler().map(|it| &it.spec);
         self.route.explain(self.received.envelope(), spec, invalid)
-    }
-
-    /// Returns the id for the dead letter of a message that no handler can take.
-    pub(super) fn any_id(&self) -> Option<MessageId> {
-        let subscriber = self.subscriber.as_ref();
-        let from = subscriber.ok().and_then(|it| it.handler.spec.id);
-        let of_row = self.row().and_then(|row| row.id.clone());
-        // The dead letter of a routed row has a consumer, so its replay would claim this id. It must not be a guess.
-        if subscriber.is_err() && self.row().is_some_and(|row| row.recipients().is_none()) {
-            return of_row;
-        }
-        of_row.or_else(|| self.route.id_of(self.received.envelope(), from).ok())
     }
 
     /// Returns `true` if the job's source waits for a write that needs no handler: storing or dead-lettering it.
     pub(super) fn skips_workers(&self) -> bool {
-        self.is_to_be_stored() || (self.id.is_err() && self.row().is_none())
+        self.is_to_be_stored() || (self.target.id().is_none() && self.row().is_none())
     }
 
     /// Returns `true` if the job is for a stored handler, and is not in the database yet.
     pub(super) fn is_to_be_stored(&self) -> bool {
-        matches!(&self.subscriber, Ok(it) if it.handler.spec.is_stored())
-            && self.row().is_none_or(|row| row.unidentified.is_some())
+        self.target.handler().is_some_and(|it| it.spec.is_stored()) && self.is_new()
     }
 
     /// Returns `true` if the job has not been tried before.
@@ -272,16 +223,16 @@ impl<Db: InboxDatabase> Job<Db> {
     }
 
     pub(super) fn facts(&self) -> DeliveryFacts {
-        let is_unidentified = self.row().is_some_and(|row| row.unidentified.is_some());
+        let (is_row, has_id) = (self.row().is_some(), self.target.id().is_some());
         DeliveryFacts {
             age: self.receipt.at.elapsed(),
             earlier_deliveries: self.receipt.earlier_deliveries,
             uncounted_tries: self.history.uncounted_tries,
             has_other_consumers: self.receipt.jobs > 1,
             has_pending_writes: self.has_pending_writes(),
-            is_row: self.row().is_some(),
-            is_invalid: self.id.is_err(),
-            is_newly_identified: is_unidentified && self.id.is_ok() && !self.is_to_be_stored(),
+            is_row,
+            is_invalid: !has_id,
+            is_newly_identified: is_row && has_id && self.is_new() && !self.is_to_be_stored(),
         }
     }
 }
@@ -296,17 +247,18 @@ impl<Db: InboxDatabase> Ordered for Job<Db> {
                 .find(|it| it.handler.spec.consumer == consumer)
         };
         // A delivery without a handler enters the queue only to be settled, which any lane can do.
-        self.subscriber
-            .as_ref()
-            .ok()
+        self.target
+            .subscriber()
             .or_else(of_row)
             .map_or(0, |it| it.lane)
     }
 
     fn class(&self) -> Class {
-        let subscriber = self.subscriber.as_ref();
         Class {
-            kind: subscriber.map_or(WorkerKind::Ordinary, |it| it.worker_kind),
+            kind: match self.target.subscriber() {
+                Some(subscriber) if subscriber.makes_calls => WorkerKind::Calls,
+                _ => WorkerKind::Ordinary,
+            },
             is_retry: self.is_retry,
         }
     }
@@ -316,6 +268,6 @@ impl<Db: InboxDatabase> Ordered for Job<Db> {
     }
 
     fn tenant(&self) -> Option<&str> {
-        self.id.as_ref().ok()?.tenant()
+        self.target.id()?.tenant()
     }
 }

@@ -16,12 +16,12 @@ use super::intake::Intake;
 use super::prefetch::Prefetch;
 use super::receipt::Receipt;
 use super::request;
-use super::route::Route;
 use super::source_checks::SourceChecks;
 use crate::backoff;
 use crate::db::{InboxDatabase, Received};
 use crate::log_limit::log_limited;
 use crate::observe::SourceTracker;
+use crate::routing::Route;
 use crate::task::{spawn, timeout};
 
 /// How long a source may take to open, and to stop delivering.

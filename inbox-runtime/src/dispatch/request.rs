@@ -18,7 +18,6 @@ use inbox_core::{Envelope, MessageId};
 
 use super::dispatcher::Dispatcher;
 use super::job::{Job, Status};
-use super::route::Route;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase, Session};
 use crate::log_limit::log_limited;
 use crate::observe::Event;
@@ -26,6 +25,7 @@ use crate::process::{
     Action, Blocked, Cause, Connection, Finished, Group, Invalid, MayStart, NoLookahead, Options,
     Outcome, Recorder, Recovery, Registered, Retry, process,
 };
+use crate::routing::Route;
 
 /// The status for a handler that returns no response.
 const NO_CONTENT: u16 = 204;
@@ -233,12 +233,5 @@ pub(super) fn send_reply<Db: InboxDatabase>(job: &mut Job<Db>) {
     };
     if let Some(reply) = reply {
         job.receipt.settle.reply(&job.receipt.token, reply);
-    }
-}
-
-impl<Db: InboxDatabase> Route<Db> {
-    /// Returns `true` if the source's deliveries are requests, which run alone and only through [`run`].
-    pub(crate) fn has_clients(&self) -> bool {
-        self.capabilities.peer == Peer::Client
     }
 }

@@ -16,17 +16,17 @@ use super::job::{Job, Status};
 use super::queue::Taken;
 use super::receipt::Receipt;
 use super::request;
-use super::route::Route;
 use super::wait::{Wait, must_park, wait_for};
 use crate::barrier::Records;
 use crate::context::{Context, SessionPurpose};
-use crate::db::{InboxDatabase, Server};
+use crate::db::{InboxDatabase, Received, RowKind, Server};
 use crate::log_limit::log_limited;
 use crate::observe::FailPoint;
 use crate::process::{
-    Cause, Connection, Fault, Finished, Invalid, Outcome, Retry, Revocable as _,
-    dead_letter_invalid, park, park_unidentified, route_row,
+    Cause, Connection, Fault, Finished, Invalid, Outcome, Retry, Revocable as _, park,
+    park_unidentified, route_row,
 };
+use crate::routing::Route;
 
 /// How long a worker waits for the broker to confirm an ack or a nack.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
@@ -134,7 +134,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
     }
 
     pub(super) async fn park(&mut self, job: &mut Job<Db>, id: &MessageId, delay: Duration) {
-        let Ok(subscriber) = job.subscriber.clone() else {
+        let Some(subscriber) = job.target.subscriber().cloned() else {
             return;
         };
         let outcome = park(
@@ -194,26 +194,17 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         if let Some(retry) = breakers.guard(job).excuse(None).or(postponed) {
             return Err(retry);
         }
-        let id = job.any_id();
-        let tenant = job.route.tenant_of(job.received.envelope()).ok().flatten();
         let route = Arc::clone(&job.route);
-        dead_letter_invalid(
-            &mut self.conn,
-            &job.message(),
-            id,
-            tenant,
-            invalid,
-            &text,
-            &route.recipients,
-        )
-        .await
+        route
+            .dead_letter(&mut self.conn, &job.message(), invalid, &text)
+            .await
     }
 
     /// Leaves the message in an unrouted row to the consumers that take it. Returns `false` if there are none.
     async fn leave_to_others(&mut self, job: &Job<Db>, invalid: &Invalid) -> Result<bool, Retry> {
         let unrouted = job
             .row()
-            .filter(|row| row.recipients().is_some() && row.unreadable.is_none());
+            .filter(|row| matches!(row.kind, RowKind::Unrouted(..)));
         let (Some(row), Invalid::NoHandler(_) | Invalid::UnreadableType(_)) = (unrouted, invalid)
         else {
             return Ok(false);
@@ -281,12 +272,15 @@ pub(super) async fn nack_unrouted<Db: InboxDatabase>(
 }
 
 /// Acks a message of an ignored type. That needs neither a worker nor the database.
-pub(super) async fn ack_ignored<Db: InboxDatabase>(cx: Arc<Context<Db>>, job: Job<Db>) {
-    if let Some((receipt, disposition)) = job.receipt.close(Disposition::Ack) {
-        let id = job.received.envelope().id.as_deref().unwrap_or_default();
-        cx.hook.reach(FailPoint::BeforeAck, id);
-        send_all(SmallVec::from_buf([(job.route, receipt, disposition)])).await;
-    }
+pub(super) async fn ack_ignored<Db: InboxDatabase>(
+    cx: Arc<Context<Db>>,
+    route: Arc<Route<Db>>,
+    receipt: Receipt,
+    received: Received,
+) {
+    let id = received.envelope().id.as_deref().unwrap_or_default();
+    cx.hook.reach(FailPoint::BeforeAck, id);
+    send_all(SmallVec::from_buf([(route, receipt, Disposition::Ack)])).await;
 }
 
 /// Makes one call for each run of deliveries from the same assignment.

@@ -157,7 +157,7 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
         let next = &*self.next.insert(next);
         let (handler, entries) = (&next.subscriber.handler, next.entries.iter());
         let messages = entries.map(|entry| {
-            let key = handler.key(&entry.id, entry.job.created_at);
+            let key = handler.key(&entry.id, entry.job.created_at());
             (key, entry.job.received.content(), entry.job.row())
         });
         let is_from_broker = next

@@ -116,14 +116,13 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     messages.sort_unstable_by_key(|(key, ..)| key.message_id);
     let claim = |(key, content, row): (ClaimKey<'a>, Content<'a>, Option<&'a LeasedRow>)| {
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id.id());
-        let mut claim =
-            Claim::new(key, content).for_rerun(row.and_then(|row| row.rerun.as_deref()));
-        claim.ordering_key = row.and_then(|row| Some(row.ordering_key.as_ref()?.as_str()));
+        let mut claim = Claim::new(key, content).for_rerun(row.and_then(|row| row.kind.rerun()));
+        claim.ordering_key = row.and_then(|row| Some(row.kind.ordering_key()?.as_str()));
         claim.looking_up(match row {
             None if is_first_delivery && !handler.always_reads_history => {
                 HistoryLookup::AnyDeadLetter
             }
-            Some(row) if row.unidentified.is_none() => HistoryLookup::Failures,
+            Some(row) if row.kind.identified().is_some() => HistoryLookup::Failures,
             _ => HistoryLookup::All,
         })
     };

@@ -11,9 +11,7 @@ use inbox_core::handler::Response;
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, PERSISTENT_AFTER};
 use crate::context::Context;
-use crate::db::{
-    ClaimMark, Content, FailureText, InboxDatabase, Lease, Recipients, StoredKey, Unidentified,
-};
+use crate::db::{ClaimMark, Content, FailureText, InboxDatabase, Lease, RowKind};
 use crate::observe::{Counters, Event};
 
 pub(crate) struct Message<'a> {
@@ -105,7 +103,9 @@ impl<'a> Message<'a> {
 
     /// Returns the consumer that the message was routed to, even if its transform has failed since.
     pub(super) fn consumer(&self) -> Option<&str> {
-        let routed = self.row.filter(|row| row.recipients().is_none());
+        let routed = self
+            .row
+            .filter(|row| !matches!(row.kind, RowKind::Unrouted(..)));
         self.spec
             .map(|spec| spec.consumer)
             .or(routed.map(|row| row.consumer.as_str()))
@@ -113,17 +113,18 @@ impl<'a> Message<'a> {
 
     /// Returns the leased row if it has the message's id. The purge keeps the claim of such a row.
     pub(super) fn own_row(&self) -> Option<&LeasedRow> {
-        self.row.filter(|row| row.unidentified.is_none())
+        self.row.filter(|row| row.kind.identified().is_some())
     }
 
     /// Returns the row of a stored message. Every write about such a message is guarded by its lease.
     pub(super) fn stored_row(&self) -> Option<&LeasedRow> {
-        self.row.filter(|row| row.is_stored_mode)
+        self.row
+            .filter(|row| matches!(row.kind, RowKind::Stored(_)))
     }
 
     /// Returns the leased row if the message is a rerun.
     pub(super) fn rerun_row(&self) -> Option<&LeasedRow> {
-        self.row.filter(|row| row.rerun.is_some())
+        self.row.filter(|_| self.rerun.is_some())
     }
 
     /// Returns how long the message waited in the database after its last try.
@@ -245,36 +246,15 @@ impl History {
 /// The row of a message that was leased from the database.
 pub(crate) struct LeasedRow {
     pub(crate) consumer: String,
-    /// Set if the message is identified now, like a delivery from its source.
-    pub(crate) unidentified: Option<Unidentified>,
-    /// The id that `consumer` claims, even if its id rule has changed since.
-    pub(crate) id: Option<MessageId>,
-    /// The creation time that goes with `id`.
-    pub(crate) created_at: Option<SystemTime>,
+    pub(crate) kind: RowKind,
     pub(crate) lease: Lease,
-    /// Whether the row stays when the message is finished, as in stored mode. A parked row is deleted.
-    pub(crate) is_stored_mode: bool,
+    /// Whether the row was leased as a retry or a replay.
+    pub(crate) is_retry: bool,
+    pub(crate) lost_leases: u32,
+    /// The time since the message was last parked, released or replayed.
+    pub(crate) waited: Option<Duration>,
     /// Whether the handler's transaction has marked the row as done.
     pub(crate) is_done: AtomicBool,
     /// The error to write when the lease is released.
     pub(crate) last_error: OnceLock<FailureText>,
-    /// The ordering key whose first unfinished row this is.
-    pub(crate) ordering_key: Option<StoredKey>,
-    /// Whether the row was leased as a retry or a replay.
-    pub(crate) is_retry: bool,
-    pub(crate) lost_leases: u32,
-    /// See [`Message::rerun`].
-    pub(crate) rerun: Option<String>,
-    /// The time since the message was last parked, released or replayed.
-    pub(crate) waited: Option<Duration>,
-    /// The reason why the row cannot be read as a message.
-    pub(crate) unreadable: Option<String>,
-}
-
-impl LeasedRow {
-    /// Returns the consumers that may take the message, or `None` if it was already routed.
-    pub(crate) fn recipients(&self) -> Option<&Recipients> {
-        let unrouted = self.unidentified.as_ref().filter(|it| it.is_unrouted());
-        unrouted.map(|it| &it.recipients)
-    }
 }

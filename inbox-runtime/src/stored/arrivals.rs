@@ -10,8 +10,9 @@ use inbox_core::MessageId;
 
 use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::db::{ClaimKey, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
-use crate::dispatch::{Job, Status, Subscriber};
+use crate::dispatch::{Job, Status};
 use crate::process::Invalid;
+use crate::routing::{Subscriber, Target};
 
 /// The values that identify and schedule a stored message.
 pub(super) struct Placement<Db: InboxDatabase> {
@@ -32,9 +33,13 @@ impl<Db: InboxDatabase> Placement<Db> {
     }
 
     pub(super) fn of(job: &Job<Db>) -> Result<Self, Invalid> {
-        let subscriber = job.subscriber.clone()?;
+        let (subscriber, id) = match &job.target {
+            Target::Handler { subscriber, id, .. } => (Arc::clone(subscriber), id.clone()),
+            Target::Unidentified(_, why) | Target::Unrouted(why) => {
+                return Err(Invalid::clone(why));
+            }
+        };
         let handler = &subscriber.handler;
-        let id = job.id()?;
         let key = job
             .route
             .ordering_key(job.received.envelope(), Some(&id), &subscriber);
@@ -49,7 +54,7 @@ impl<Db: InboxDatabase> Placement<Db> {
             ordering_key: key.as_deref().map(StoredKey::new),
             subscriber,
             id,
-            created_at: job.created_at,
+            created_at: job.created_at(),
         })
     }
 }

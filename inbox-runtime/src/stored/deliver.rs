@@ -5,15 +5,15 @@ use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use inbox_core::__internal::StoredId;
+use inbox_core::Envelope;
 use inbox_core::adapter::{Capabilities, Delivery, Peer};
-use inbox_core::{Envelope, MessageId};
 
 use super::leases::Leases;
-use crate::db::{InboxDatabase, LeasedMessage, Received};
-use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt, Route};
+use crate::db::{InboxDatabase, LeasedMessage, Received, RowKind};
+use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt};
 use crate::observe::FailPoint;
 use crate::process::LeasedRow;
+use crate::routing::Route;
 
 pub(super) struct Deliverer<Db: InboxDatabase> {
     /// Keyed by the message's original source.
@@ -58,57 +58,50 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         let Some(slot) = self.unsettled.slot().await else {
             return;
         };
-        let id = message
-            .message_id
-            .and_then(|id| MessageId::from_stored(StoredId::from_encoded(&id)).ok());
-        dispatcher.cx.hook.reach(
-            FailPoint::AfterLease,
-            id.as_ref().map_or("", MessageId::as_str),
-        );
-        let (received, unreadable) = match message.received {
+        let id = message.kind.identified().map(|it| it.id().id());
+        dispatcher
+            .cx
+            .hook
+            .reach(FailPoint::AfterLease, id.unwrap_or_default());
+        let (received, problem) = match message.received {
             Ok(received) => (received, None),
             Err(error) => {
                 let mut envelope = Envelope::new(message.payload);
-                envelope.id = id.as_ref().map(ToString::to_string);
-                (
-                    Received::new(envelope),
-                    Some(format!("{error}; row {}", message.lease.row)),
-                )
+                envelope.id = id.map(str::to_owned);
+                let problem = format!("{error}; row {}", message.lease.row);
+                (Received::new(envelope), Some(problem))
             }
         };
         let backlog = &dispatcher.backlog.lanes[lane];
-        let is_identified = message.unidentified.is_none();
+        let is_routed = !matches!(message.kind, RowKind::Unrouted(..));
         let row = Arc::new(LeasedRow {
             consumer: backlog.name().to_owned(),
-            unidentified: message.unidentified,
-            id,
-            created_at: message.created_at,
+            kind: match message.kind {
+                // It was replayed for a stored handler, or parked by a version in which the handler was inline.
+                RowKind::Parked(it) if backlog.is_stored => RowKind::Stored(it),
+                kind => kind,
+            },
             lease: message.lease,
-            // During a rolling update, the row and the handler can have different modes.
-            is_stored_mode: is_identified && (message.age.is_some() || backlog.is_stored),
-            is_done: false.into(),
-            last_error: OnceLock::new(),
-            ordering_key: message.ordering_key,
             is_retry,
             lost_leases: message.lost_leases,
-            rerun: message.rerun,
             waited: message.waited,
-            unreadable,
+            is_done: false.into(),
+            last_error: OnceLock::new(),
         });
-        let recorded_type = message.message_type.filter(|_| row.recipients().is_none());
         let token = leases.add(lane, Arc::clone(&row), received.original.payload.len());
         let delivery = Delivery::new(received.original, token).redelivered(row.lost_leases > 0);
         let settle = Arc::<Leases<Db>>::clone(leases);
         let (original, receipt) = Receipt::split(delivery, Peer::Broker, settle, slot, Some(row));
-        intake.accept(
-            Received {
-                original,
-                recorded_type: recorded_type.map(Box::from),
-                caused_by: message.caused_by.map(Box::from),
-                ..received
-            },
-            receipt,
-        );
+        let received = Received {
+            original,
+            recorded_type: message.message_type.filter(|_| is_routed).map(Box::from),
+            caused_by: message.caused_by.map(Box::from),
+            ..received
+        };
+        match problem {
+            None => intake.accept(received, receipt),
+            Some(problem) => intake.accept_unreadable(received, receipt, problem),
+        }
     }
 
     pub(super) async fn all_settled(&self) {

@@ -16,12 +16,13 @@ use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
     Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage, Position,
-    Session, Subscriptions,
+    RowKind, Session, Subscriptions,
 };
-use crate::dispatch::{Dispatcher, Route};
+use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
 use crate::observe::AlertKind;
 use crate::process::LeasedRow;
+use crate::routing::Route;
 use crate::task::timeout;
 
 /// How long a round waits for a lock, and how soon a write to a locked row is retried. Renewals wait meanwhile.
@@ -215,11 +216,13 @@ impl<Db: InboxDatabase> Leaser<Db> {
             }
             _ if row.is_done.load(Relaxed) => None,
             // A dead letter has ended its lease already, and stays as it is.
-            _ if row.is_stored_mode => Some(Write::MarkDone),
+            _ if matches!(row.kind, RowKind::Stored(_)) => Some(Write::MarkDone),
             _ => Some(Write::Remove),
         };
         self.unwritten.extend(write.map(|write| (row.lease, write)));
-        if let (Disposition::Ack, Some(ordering_key)) = (disposition, row.ordering_key.clone()) {
+        if let (Disposition::Ack, Some(ordering_key)) =
+            (disposition, row.kind.ordering_key().cloned())
+        {
             // The row behind a replayed one is probably replayed too. Any other such head is left to the poller.
             if row.is_retry
                 && let Some(lane) = self.dispatcher.backlog.lane(&row.consumer)

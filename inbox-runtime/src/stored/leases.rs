@@ -65,7 +65,8 @@ impl State {
     /// Returns `true` if `ended` is a head, and another of its lane was leased at about the same time or later. Older
     /// heads do not count, so that a slow message does not delay every message of a fast key.
     fn expects_another_head(&self, ended: &Held) -> bool {
-        let is_head = |held: &Held| held.lane == ended.lane && held.row.ordering_key.is_some();
+        let is_head =
+            |held: &Held| held.lane == ended.lane && held.row.kind.ordering_key().is_some();
         let newest_first = self.held.values().rev();
         let mut recent = newest_first.take_while(|held| held.since + GATHER_HEADS >= ended.since);
         is_head(ended) && recent.any(is_head)
@@ -193,7 +194,7 @@ impl<Db: InboxDatabase> Settle for Leases<Db> {
             let before = state.write_at;
             if *disposition != Disposition::Ack
                 || !row.is_done.load(Relaxed)
-                || row.ordering_key.is_some()
+                || row.kind.ordering_key().is_some()
             {
                 state.dispositions.push((row, *disposition));
                 state.write_at.get_or_insert(now + GATHER);

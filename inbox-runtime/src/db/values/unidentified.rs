@@ -7,9 +7,6 @@ use std::hash::{BuildHasher as _, RandomState};
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Query, Row};
 
-/// The columns that [`Unidentified::read`] needs besides `id`. The statements that lease rows repeat them.
-pub(in crate::db) const UNIDENTIFIED: &str = "origin, origin_id, recipients, declined_by";
-
 /// Where an unidentified message comes from. Its rows share this in place of an id.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::db) enum Origin {
@@ -132,8 +129,6 @@ fn join(names: &BTreeSet<String>) -> String {
 pub(crate) struct Unidentified {
     pub(in crate::db) row: i64,
     pub(in crate::db) origin: Origin,
-    /// Empty if the message was already routed to the row's consumer.
-    pub(crate) recipients: Recipients,
 }
 
 impl Unidentified {
@@ -142,12 +137,7 @@ impl Unidentified {
         Ok(Self {
             row: row.integer("id")?,
             origin: Origin::read(row)?,
-            recipients: Recipients::read(row)?,
         })
-    }
-
-    pub(crate) fn is_unrouted(&self) -> bool {
-        !self.recipients.is_empty()
     }
 
     /// Returns the dead letter that the message was replayed from.

@@ -14,12 +14,12 @@ use inbox_core::adapter::Capabilities;
 
 use self::guard::Guard;
 use self::state::{Admission, Breaker, Probe};
-use super::job::{Job, Status, Unrouted};
-use super::route::{Route, Subscriber};
+use super::job::{Job, Status};
 use super::wait::{DeliveryFacts, Wait, in_memory};
 use crate::backoff::PERSISTENT_AFTER;
 use crate::db::{DeadLetterReason, InboxDatabase};
-use crate::process::{Cause, Fault, Finished, Outcome, TransformError};
+use crate::process::{Cause, Fault, Finished, Invalid, Outcome, TransformError};
+use crate::routing::{Route, Subscriber, Target};
 use crate::settings::CircuitBreaker;
 
 /// How often a held job checks whether its breaker has closed, or its consumer was resumed.
@@ -114,7 +114,7 @@ impl<Db: InboxDatabase> Breakers<Db> {
                 self.record_routed(job, now);
             }
             // A duplicate shows that routing works, and nothing about the handler.
-            Ok(Finished::Duplicate) if job.id.is_ok() => self.record_routed(job, now),
+            Ok(Finished::Duplicate) if job.target.id().is_some() => self.record_routed(job, now),
             Err(Cause::Postponed(Fault::Deploy)) => return explain(job, breaker),
             _ if is_permanent_failure(job, cause) => return record_failure(job, breaker, now),
             _ => {}
@@ -153,11 +153,11 @@ impl<Db: InboxDatabase> Breakers<Db> {
     }
 
     fn of_job(&self, job: &Job<Db>) -> Option<&Breaker> {
-        let Ok(subscriber) = &job.subscriber else {
+        let Some(subscriber) = job.target.subscriber() else {
             return self.of_source(&job.route);
         };
         let breakers = self.handlers.get(subscriber.number)?;
-        Some(match job.id.is_err() || job.is_to_be_stored() {
+        Some(match job.target.id().is_none() || job.is_to_be_stored() {
             true => &breakers.arriving,
             false => &breakers.running,
         })
@@ -173,7 +173,7 @@ impl<Db: InboxDatabase> Breakers<Db> {
         if let Some(breaker) = self.of_source(&job.route) {
             record_success(job, breaker, now);
         }
-        if let (Ok(subscriber), None) = (&job.subscriber, job.row())
+        if let (Some(subscriber), None) = (job.target.subscriber(), job.row())
             && let Some(breakers) = self.handlers.get(subscriber.number)
         {
             record_success(job, &breakers.arriving, now);
@@ -195,8 +195,8 @@ fn is_guarded<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker) -> bool {
 }
 
 fn transform_error<Db: InboxDatabase>(job: &Job<Db>) -> Option<&TransformError> {
-    match &job.subscriber {
-        Err(Unrouted::Untransformed(error)) => Some(error),
+    match &job.target {
+        Target::Unrouted(why) if let Invalid::Untransformed(error) = &**why => Some(error),
         _ => None,
     }
 }
@@ -286,7 +286,7 @@ fn explain<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker) {
 }
 
 fn consumer<Db: InboxDatabase>(job: &Job<Db>) -> Option<&str> {
-    Some(job.subscriber.as_ref().ok()?.handler.spec.consumer)
+    Some(job.target.handler()?.spec.consumer)
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
 use crate::context::Context;
 use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
-    InboxDatabase, Recipients, Session, StoredCopy, UNKNOWN_TENANT,
+    InboxDatabase, Recipients, RowKind, Session, StoredCopy, UNKNOWN_TENANT,
 };
 use crate::log_limit::log_limited;
 use crate::observe::Event;
@@ -19,7 +19,7 @@ use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::message::{LeasedRow, Message};
+use crate::process::message::Message;
 use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{guarded, report_collision, statement, storing};
 use crate::process::transform::TransformError;
@@ -39,6 +39,8 @@ pub(crate) const LATE: &str = "the message was created before the consumer's ret
 #[derive(Clone)]
 pub(crate) enum Invalid {
     NoHandler(String),
+    /// The headers in its row are corrupted.
+    UnreadableRow(String),
     UnreadableType(UnreadablePayload),
     Untransformed(TransformError),
     /// Includes the producer's id, if that is valid.
@@ -52,7 +54,9 @@ pub(crate) enum Invalid {
 impl Invalid {
     pub(crate) fn text(&self) -> FailureText {
         match self {
-            Self::NoHandler(text) | Self::Incomplete(_, text) => FailureText::new(text),
+            Self::NoHandler(text) | Self::UnreadableRow(text) | Self::Incomplete(_, text) => {
+                FailureText::new(text)
+            }
             Self::UnreadableType(why) => FailureText::new(format_args!(
                 "the type cannot be read from the payload: {why}"
             )),
@@ -65,7 +69,7 @@ impl Invalid {
 
     pub(crate) const fn reason(&self) -> DeadLetterReason {
         match self {
-            Self::NoHandler(_) => DeadLetterReason::UnknownType,
+            Self::NoHandler(_) | Self::UnreadableRow(_) => DeadLetterReason::UnknownType,
             Self::UnreadableType(_) => DeadLetterReason::Undecodable,
             Self::Untransformed(_) => DeadLetterReason::Rejected,
             Self::NoTenant(..) => DeadLetterReason::InvalidTenant,
@@ -125,10 +129,10 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
         }
         _ => {}
     }
-    let of_row = message
-        .row
-        .and_then(LeasedRow::recipients)
-        .unwrap_or(recipients);
+    let of_row = match message.row.map(|row| &row.kind) {
+        Some(RowKind::Unrouted(_, of_row)) => of_row,
+        _ => recipients,
+    };
     let recipients = Recipients::from_iter(recipients.iter().chain(of_row.iter())).to_string();
     let mut letter = letter_of(message, id, reason, text);
     letter.tenant = tenant;
@@ -367,7 +371,7 @@ fn letter_of<'a>(
 ) -> DeadLetter<'a> {
     let mut letter = DeadLetter::new(message.source, message.content, reason, text);
     letter.consumer = message.consumer();
-    letter.waited_in = message.row.and_then(|row| row.unidentified.as_ref());
+    letter.waited_in = message.row.and_then(|row| row.kind.unidentified());
     letter.handler = message.spec.map(|spec| spec.name);
     letter.id = id;
     letter.tenant = id.and_then(StoredId::tenant);
@@ -473,7 +477,7 @@ async fn drop_if_discarded<Db: InboxDatabase>(
     let reading = session.dead_letters().was_discarded(letter, retries_vary);
     let is_discarded = storing::<Db, _>(message, STORING, reading).await?;
     if is_discarded && let Some(row) = message.stored_row() {
-        let (consumer, ordering_key) = (&row.consumer, row.ordering_key.as_ref());
+        let (consumer, ordering_key) = (&row.consumer, row.kind.ordering_key());
         guarded(
             session
                 .messages()

@@ -22,10 +22,11 @@ use super::tripwire::Tripwire;
 use crate::brokers::memory::MemoryBroker;
 use crate::context::Context;
 use crate::db::{DeadLetterReason, Due, InboxDatabase, Received, TestRows};
-use crate::dispatch::{Dispatcher, Route};
+use crate::dispatch::Dispatcher;
 use crate::inbox::Inbox;
 use crate::observe::AlertKind;
 use crate::process::TransformError;
+use crate::routing::Route;
 use crate::testing::time_limit::TimeLimit;
 use crate::wording::list;
 

@@ -2,8 +2,7 @@
 //!
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
-use inbox_core::__internal::{StoredId, stored_id};
-
+use super::kind::RowKind;
 use super::rows::StoredRows;
 use super::waiting::{IS_WAITING, StoredMessage};
 use crate::db::database::Storing;
@@ -12,6 +11,7 @@ use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::values::content::Received;
 use crate::db::values::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry};
 use crate::db::values::failure_text::FailureText;
+use crate::db::values::unidentified::Unidentified;
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
@@ -46,11 +46,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let Some(row) = select.uncached().optional(self.conn).await? else {
             return Ok(false);
         };
-        if row.optional_text("rerun")? != message.rerun {
+        if row.optional_text("rerun")?.as_deref() != message.kind.rerun() {
             return Ok(false);
         }
         let (key, now) = (row.optional_text("ordering_key")?, Db::CURRENT_TIME);
-        if message.unidentified.is_some() {
+        if message.kind.unidentified().is_some() {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
         } else {
             let dead = format!("status = 'dead', not_before = NULL, next_attempt_at = {now}");
@@ -82,32 +82,28 @@ impl<Db: Storing> StoredRows<'_, Db> {
             Some(failure) => FailureText::new(format!("{why}; its last error was: {failure}")),
             None => FailureText::new(why),
         };
-        let id = entry
-            .message_id
-            .as_deref()
-            .map(|id| stored_id(id, entry.tenant.as_deref()));
         let mut letter = DeadLetter::new(&message.source, received.content(), reason, &text);
-        let recipients;
-        if let Some(row) = &message.unidentified {
-            if let Some(replayed) = row.dead_letter()
-                && self.letters().reopen(replayed).await?
-            {
-                return Ok(());
-            }
-            letter.waited_in = Some(row);
-            if row.is_unrouted() {
-                recipients = row.recipients.to_string();
-                letter.recipients = Some(&recipients);
-            } else {
+        letter.waited_in = message.kind.unidentified();
+        if let Some(replayed) = letter.waited_in.and_then(Unidentified::dead_letter)
+            && self.letters().reopen(replayed).await?
+        {
+            return Ok(());
+        }
+        let names;
+        match &message.kind {
+            RowKind::Stored(identified) | RowKind::Parked(identified) => {
                 letter.consumer = Some(&entry.consumer);
+                letter.id = Some(identified.id());
+                letter.tenant = entry.tenant.as_deref();
+                letter.created_at = identified.created_at;
+                letter.attempts = entry.attempts;
+                letter.rerun = identified.rerun.as_deref();
             }
-        } else {
-            letter.consumer = Some(&entry.consumer);
-            letter.id = id.as_deref().map(StoredId::from_encoded);
-            letter.tenant = entry.tenant.as_deref();
-            letter.created_at = message.created_at;
-            letter.attempts = entry.attempts;
-            letter.rerun = message.rerun.as_deref();
+            RowKind::Unidentified(_) => letter.consumer = Some(&entry.consumer),
+            RowKind::Unrouted(_, recipients) => {
+                names = recipients.to_string();
+                letter.recipients = Some(&names);
+            }
         }
         self.letters().store(&letter, ExistingEntry::Reopen).await
     }

@@ -1,11 +1,12 @@
 //! A lease gives a row to one process until `next_attempt_at`. Renewing, ending or releasing it requires its token.
 
 use std::fmt;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use inbox_core::__internal::InvalidDocument;
 
+use super::kind::RowKind;
 use super::message::StoredKey;
 use super::rows::{BATCH_SIZE, StoredRows};
 use super::subscriptions::Subscriptions;
@@ -13,11 +14,9 @@ use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, Row, run};
-use crate::db::driver::time::from_micros;
 use crate::db::tables::position::Position;
 use crate::db::values::content::Received;
 use crate::db::values::failure_text::FailureText;
-use crate::db::values::unidentified::Unidentified;
 
 /// The assignments that clear a lease.
 const RELEASED: &str =
@@ -104,25 +103,16 @@ pub(crate) enum FinalStatus {
 /// A message leased to one process.
 pub(crate) struct LeasedMessage {
     pub(crate) lease: Lease,
-    /// `None` if the message is `unidentified`.
-    pub(crate) message_id: Option<String>,
-    pub(crate) created_at: Option<SystemTime>,
+    pub(crate) kind: RowKind,
     /// The source that first delivered the message.
     pub(crate) source: String,
     pub(crate) message_type: Option<String>,
     pub(crate) caused_by: Option<String>,
-    pub(crate) unidentified: Option<Unidentified>,
     /// The message, or an error if its stored headers were corrupted.
     pub(crate) received: Result<Received, InvalidDocument>,
     pub(crate) payload: Bytes,
-    /// The ordering key that this message is the head of.
-    pub(crate) ordering_key: Option<StoredKey>,
-    /// The time since it was stored on receipt, or `None` if it was parked after a failure.
-    pub(crate) age: Option<Duration>,
     /// The number of earlier leases that expired. An attempt may have started under each.
     pub(crate) lost_leases: u32,
-    /// Names the operator's request to run this processed message again.
-    pub(crate) rerun: Option<String>,
     /// The time since it was parked, released or replayed, if it ever was.
     pub(crate) waited: Option<Duration>,
     /// Its position among the due rows, or an earlier position if the statement does not return the due time.
@@ -132,31 +122,19 @@ pub(crate) struct LeasedMessage {
 impl LeasedMessage {
     /// Reads a row of the `lease` or `select_due` statement.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
-        let message_id = row.optional_text(1)?;
-        let payload = Bytes::from(row.bytes(5)?);
+        let (id, payload) = (row.integer(0)?, Bytes::from(row.bytes(3)?));
         let time = |microseconds: i64| Duration::from_micros(microseconds.max(0).unsigned_abs());
         Ok(Self {
-            lease: Lease {
-                row: row.integer(0)?,
-                nonce,
-            },
-            unidentified: message_id
-                .is_none()
-                .then(|| Unidentified::read(row))
-                .transpose()?,
-            message_id,
-            message_type: row.optional_text(12)?,
-            caused_by: row.optional_text(13)?,
-            source: row.text(2)?,
-            received: Received::from_document(&row.text(3)?, payload.clone()),
-            ordering_key: row.optional_text(4)?.as_deref().map(StoredKey::new),
+            lease: Lease { row: id, nonce },
+            kind: RowKind::read(row)?,
+            source: row.text(1)?,
+            received: Received::from_document(&row.text(2)?, payload.clone()),
             payload,
-            age: row.optional_integer(6)?.map(time),
-            lost_leases: row.integer(7)?,
-            rerun: row.optional_text(10)?,
-            created_at: row.optional_integer(11)?.map(from_micros),
-            waited: row.optional_integer(8)?.map(time),
-            position: Position::new(row.integer(9)?, row.integer(0)?),
+            message_type: row.optional_text(4)?,
+            caused_by: row.optional_text(5)?,
+            lost_leases: row.integer(6)?,
+            waited: row.optional_integer(7)?.map(time),
+            position: Position::new(row.integer(8)?, id),
         })
     }
 }
@@ -165,7 +143,7 @@ impl fmt::Debug for LeasedMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LeasedMessage")
             .field("lease", &self.lease)
-            .field("message_id", &self.message_id)
+            .field("kind", &self.kind)
             .field("source", &self.source)
             .field("received", &self.received)
             .finish_non_exhaustive()

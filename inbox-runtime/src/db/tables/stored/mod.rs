@@ -10,6 +10,7 @@
 mod cancel;
 #[cfg(feature = "admin")]
 mod dead;
+mod kind;
 pub(in crate::db) mod lease;
 #[cfg(feature = "admin")]
 mod lost;
@@ -38,6 +39,7 @@ mod waiting;
 
 #[cfg(feature = "admin")]
 pub use dead::BlockedKey;
+pub(crate) use kind::RowKind;
 pub(crate) use lease::{FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;

@@ -1,14 +1,12 @@
 //! Changes the source, type or consumer of waiting messages at an operator's request.
 
 use std::fmt;
-use std::time::SystemTime;
 
-use inbox_core::__internal::StoredId;
-
+use super::kind::RowKind;
+use super::message::StoredKey;
 use super::rows::StoredRows;
 use super::waiting::IS_WAITING;
 use crate::db::database::Storing;
-use crate::db::driver::dialect::as_micros;
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::claim::{self, ClaimKey};
 use crate::db::values::row_id::WaitingId;
@@ -149,22 +147,14 @@ impl fmt::Display for ReassignReport {
 /// A locked row that a reassignment selects.
 struct Selected {
     id: i64,
-    message_id: Option<String>,
-    is_unrouted: bool,
-    ordering_key: Option<String>,
-    is_rerun: bool,
-    created_at: Option<SystemTime>,
+    kind: RowKind,
 }
 
 impl Selected {
     fn read<Db: Storing>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             id: row.integer("id")?,
-            message_id: row.optional_text("message_id")?,
-            is_unrouted: row.optional_text("recipients")?.is_some(),
-            ordering_key: row.optional_text("ordering_key")?,
-            is_rerun: row.optional_text("rerun")?.is_some(),
-            created_at: row.optional_time("created_at_micros")?,
+            kind: RowKind::read(row)?,
         })
     }
 }
@@ -187,8 +177,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let (mut report, mut keys) = (ReassignReport::default(), Vec::new());
         for row in &rows {
             let might_run_twice = match to {
-                Some(_) => row.is_rerun || self.has_begun(from, row).await?,
-                None => row.message_id.is_none() && !keeps_ids,
+                Some(_) => row.kind.rerun().is_some() || self.has_begun(from, &row.kind).await?,
+                None => row.kind.unidentified().is_some() && !keeps_ids,
             };
             if might_run_twice {
                 report.left.push(WaitingId(row.id));
@@ -204,7 +194,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             update.integer(row.id).execute(self.conn).await?;
             if let Some(to) = to {
                 self.change_consumer(row, from, to).await?;
-                keys.extend(row.ordering_key.as_deref());
+                keys.extend(row.kind.ordering_key().map(StoredKey::as_str));
             }
             report.moved += 1;
         }
@@ -214,10 +204,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     async fn select(&mut self, change: &Reassignment, after: i64) -> sqlx::Result<Vec<Selected>> {
         let select = Query::<Db>::new(format!(
-            "SELECT id, message_id, recipients, ordering_key, rerun, {} FROM {} WHERE {IS_WAITING} \
+            "SELECT {} FROM {} WHERE {IS_WAITING} \
              AND consumer_name = $1 AND source = $2 AND ($3 IS NULL OR COALESCE(message_type, '') = $3) \
              AND id > {after} ORDER BY id LIMIT {BATCH_SIZE} {}",
-            as_micros::<Db>("created_at"),
+            RowKind::columns::<Db>(),
             self.table,
             Db::FOR_UPDATE,
         ));
@@ -235,21 +225,17 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     /// Returns `true` if the consumer has a step or a claim of the message.
-    async fn has_begun(&mut self, consumer: &str, row: &Selected) -> sqlx::Result<bool> {
-        let Some(message_id) = row.message_id.as_deref().map(StoredId::from_encoded) else {
+    async fn has_begun(&mut self, consumer: &str, kind: &RowKind) -> sqlx::Result<bool> {
+        let Some(message) = kind.identified() else {
             return Ok(false);
         };
-        if !self
-            .steps(consumer, Some(message_id.encoded()))
-            .await?
-            .is_empty()
-        {
+        if !self.steps(consumer, kind).await?.is_empty() {
             return Ok(true);
         }
         let key = ClaimKey {
             consumer,
-            message_id,
-            created_at: row.created_at,
+            message_id: message.id(),
+            created_at: message.created_at,
         };
         let tables = Db::table_names(self.statements);
         Ok(claim::select::<Db>(self.conn, tables, key, "1")
@@ -258,7 +244,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     async fn change_consumer(&mut self, row: &Selected, from: &str, to: &str) -> sqlx::Result<()> {
-        if row.is_unrouted {
+        if let RowKind::Unrouted(..) = row.kind {
             let replacing = self.update_recipients(row.id, from, |recipients| {
                 recipients.remove(from);
                 recipients.add(to);

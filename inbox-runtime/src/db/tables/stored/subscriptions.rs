@@ -8,9 +8,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "admin")]
-use super::waiting::StoredMessage;
+use super::{kind::RowKind, waiting::StoredMessage};
 use crate::db::driver::dialect::{Dialect, list};
-use crate::db::values::unidentified::Unidentified;
 
 /// The messages that the handlers of one consumer take in one process.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -43,12 +42,15 @@ impl Subscriptions {
     /// Returns `true` if the process may lease this message.
     #[cfg(feature = "admin")]
     pub(crate) fn matches(&self, message: &StoredMessage) -> bool {
-        let (source, unidentified) = (&message.source, message.unidentified.as_ref());
+        let source = &message.source;
         let takes = |name: &String| self.types.contains(&(source.clone(), name.clone()));
         let has_handler =
             self.sources.contains(source) || message.message_type.as_ref().is_some_and(takes);
         self.consumer == message.entry.consumer
-            && (has_handler || unidentified.is_some_and(Unidentified::is_unrouted))
-            && (unidentified.is_none() || self.identifies.contains(source))
+            && match message.kind {
+                RowKind::Stored(_) | RowKind::Parked(_) => has_handler,
+                RowKind::Unidentified(_) => has_handler && self.identifies.contains(source),
+                RowKind::Unrouted(..) => self.identifies.contains(source),
+            }
     }
 }

@@ -18,7 +18,7 @@ use crate::db::tables::relay::RelayRows;
 use crate::db::values::content::Content;
 use crate::db::values::dead_letter::DeadLetterEntry;
 use crate::db::values::failure_text::FailureText;
-use crate::db::values::unidentified::{Origin, Recipients, UNIDENTIFIED};
+use crate::db::values::unidentified::{Origin, Recipients};
 
 /// The columns that hold a message, both here and in the dead letters.
 const CONTENT: &str = "source, message_type, headers, payload, caused_by";
@@ -147,7 +147,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<bool> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!(
-            "SELECT {UNIDENTIFIED} FROM {table} WHERE id = {row}"
+            "SELECT origin, origin_id, recipients, declined_by FROM {table} WHERE id = {row}"
         ));
         let found = select.uncached().one(self.conn).await?;
         let before = Recipients::read(&found)?;

@@ -3,9 +3,9 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use inbox_core::__internal::StoredId;
 use inbox_core::Envelope;
 
+use super::kind::RowKind;
 use super::rows::{BATCH_SIZE, StoredRows};
 use super::scan::RECEIVED;
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
@@ -16,7 +16,6 @@ use crate::db::tables::steps::StepRows;
 use crate::db::values::content::Received;
 use crate::db::values::row_id::WaitingId;
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
-use crate::db::values::unidentified::{UNIDENTIFIED, Unidentified};
 
 /// The condition for a message that is neither leased nor finished.
 pub(super) const IS_WAITING: &str = "status IN ('pending', 'waiting')";
@@ -128,11 +127,7 @@ pub struct StoredMessage {
     #[serde(skip)]
     pub(super) needs_transform: bool,
     #[serde(skip)]
-    pub(super) unidentified: Option<Unidentified>,
-    #[serde(skip)]
-    pub(super) created_at: Option<SystemTime>,
-    #[serde(skip)]
-    pub(super) rerun: Option<String>,
+    pub(super) kind: RowKind,
     #[serde(skip)]
     pub(super) caused_by: Option<String>,
 }
@@ -183,7 +178,10 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Lists the waiting messages in the order of the due index, followed by those that are behind another message.
     pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
-        let (select, mut entries) = (self.select_entries(""), Vec::new());
+        let (select, mut entries) = (
+            self.select_entries("id, message_id, ordering_key"),
+            Vec::new(),
+        );
         // Each query repeats the condition and the order of an index.
         for (status, order) in [
             ("status = 'pending'", "is_retry, next_attempt_at"),
@@ -207,9 +205,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Returns the message in a row, if it is waiting.
     pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
-        let created_at = as_micros::<Db>("created_at");
         let columns = format!(
-            ", headers, payload, source, message_type, {UNIDENTIFIED}, {created_at}, rerun, caused_by"
+            "{}, headers, payload, source, message_type, caused_by",
+            RowKind::columns::<Db>()
         );
         let select = format!(
             "{} WHERE id = {id} AND {IS_WAITING}",
@@ -225,43 +223,39 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let payload = Bytes::from(row.bytes("payload")?);
         let received = Received::from_document(&row.text("headers")?, payload.clone())
             .unwrap_or_else(|_| Received::new(Envelope::new(payload)));
-        let entry = entry(&row)?;
-        let unidentified = entry.message_id.is_none().then(|| Unidentified::read(&row));
-        let message_id = row.optional_text("message_id")?;
+        let (entry, kind) = (entry(&row)?, RowKind::read(&row)?);
         Ok(Some(StoredMessage {
-            steps: self.steps(&entry.consumer, message_id.as_deref()).await?,
+            steps: self.steps(&entry.consumer, &kind).await?,
             entry,
             source: row.text("source")?,
             message_type: row.optional_text("message_type")?,
             envelope: received.original,
             needs_transform: received.needs_transform,
-            unidentified: unidentified.transpose()?,
-            created_at: row.optional_time("created_at_micros")?,
-            rerun: row.optional_text("rerun")?,
+            kind,
             caused_by: row.optional_text("caused_by")?,
         }))
     }
 
-    /// Returns the steps that the message with this stored id has begun.
+    /// Returns the steps that the message in a row has begun.
     pub(super) async fn steps(
         &mut self,
         consumer: &str,
-        message_id: Option<&str>,
+        kind: &RowKind,
     ) -> sqlx::Result<Vec<String>> {
-        let Some(message_id) = message_id.map(StoredId::from_encoded) else {
+        let Some(message) = kind.identified() else {
             return Ok(Vec::new());
         };
-        let key = ClaimKey::new(consumer, message_id);
+        let key = ClaimKey::new(consumer, message.id());
         StepRows::<Db>::new(self.conn, self.statements, key)
             .names()
             .await
     }
 
-    /// Returns a SELECT, without WHERE, of the columns of an entry followed by `more_columns`.
-    fn select_entries(&self, more_columns: &str) -> String {
+    /// Returns a SELECT of entries, without WHERE. `columns` must include `id`, `message_id` and `ordering_key`.
+    fn select_entries(&self, columns: &str) -> String {
         format!(
-            "SELECT id, consumer_name, message_id, ordering_key, attempts, {due}, \
-             COALESCE(last_error, last_failure) AS last_failure, {state} AS state{more_columns} \
+            "SELECT {columns}, consumer_name, attempts, {due}, \
+             COALESCE(last_error, last_failure) AS last_failure, {state} AS state \
              FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS})",
             due = as_micros::<Db>("next_attempt_at"),
             state = WaitingState::expression::<Db>(),

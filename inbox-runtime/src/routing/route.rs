@@ -7,26 +7,26 @@ use std::sync::{Arc, Once};
 use std::time::{Instant, SystemTime};
 
 use inbox_core::__internal::{HandlerSpec, Mode, stored_id};
-use inbox_core::adapter::Capabilities;
+use inbox_core::adapter::{Capabilities, Peer};
 use inbox_core::extract::{InvalidTenant, Tenant};
 use inbox_core::{Envelope, MessageId, Place};
 use tokio::sync::watch;
 
-use super::queue::WorkerKind;
 use crate::db::{Content, InboxDatabase, Recipients};
 use crate::observe::Counters;
 use crate::process::{History, Invalid, Message, Registered, takes_type};
 use crate::settings::Format;
 use crate::wording::place;
 
-/// A handler, with the state that dispatching keeps for it.
+/// A handler, with its place among the others.
 pub(crate) struct Subscriber<Db: InboxDatabase> {
     pub(crate) handler: Arc<Registered<Db>>,
     /// Its position among the inbox's handlers.
     pub(crate) number: usize,
     /// The lane of its consumer in the queue.
     pub(crate) lane: usize,
-    pub(crate) worker_kind: WorkerKind,
+    /// Whether it runs on the workers for handlers with steps.
+    pub(crate) makes_calls: bool,
     /// Guards the warning that `order_by` found no key.
     pub(crate) missing_key_warning: Once,
 }
@@ -84,8 +84,13 @@ impl<Db: InboxDatabase> Route<Db> {
         self.subscribers.iter().map(|it| &it.handler)
     }
 
+    /// Returns `true` if the source's deliveries are the requests of API clients.
+    pub(crate) fn has_clients(&self) -> bool {
+        self.capabilities.peer == Peer::Client
+    }
+
     /// Returns `true` if a handler in this mode has ordering keys.
-    pub(super) fn is_ordered(&self, mode: Mode) -> bool {
+    pub(crate) fn is_ordered(&self, mode: Mode) -> bool {
         self.handlers().any(|it| {
             it.spec.mode == mode && (it.spec.order_by.is_some() || self.capabilities.orders_by_key)
         })
@@ -132,7 +137,7 @@ impl<Db: InboxDatabase> Route<Db> {
     }
 
     /// Describes a first delivery from this source.
-    pub(super) fn message<'a>(
+    pub(crate) fn message<'a>(
         &'a self,
         content: Content<'a>,
         handler: Option<&'a Registered<Db>>,

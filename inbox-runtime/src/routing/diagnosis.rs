@@ -17,7 +17,7 @@ const MAX_FURTHER: usize = 6;
 
 impl<Db: InboxDatabase> Route<Db> {
     /// Returns the text for the log and the dead letter. Without a `handler`, all those of the source are considered.
-    pub(super) fn explain(
+    pub(crate) fn explain(
         &self,
         envelope: &Envelope,
         handler: Option<&HandlerSpec>,

@@ -1,0 +1,194 @@
+//! Gives a message one target for each consumer that handles it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use inbox_core::{Envelope, MessageId, Place};
+use smallvec::SmallVec;
+
+use super::route::{Route, Subscriber};
+use crate::db::{FailureText, InboxDatabase, Received, RowKind};
+use crate::process::{
+    Connection, Invalid, LeasedRow, Message, Outcome, Registered, dead_letter_invalid,
+};
+use crate::wording::list;
+
+/// Where one consumer's part of a message goes.
+pub(crate) enum Target<Db: InboxDatabase> {
+    /// A handler takes the message, and claims it under this id and creation time.
+    Handler {
+        subscriber: Arc<Subscriber<Db>>,
+        id: MessageId,
+        created_at: Option<SystemTime>,
+    },
+    /// A handler takes the message, but cannot claim it.
+    Unidentified(Arc<Subscriber<Db>>, Box<Invalid>),
+    /// No handler takes the message.
+    Unrouted(Box<Invalid>),
+}
+
+/// The targets of one message. It has none only if its type is ignored.
+pub(crate) type Targets<Db> = SmallVec<[Target<Db>; 1]>;
+
+impl<Db: InboxDatabase> Target<Db> {
+    pub(crate) fn unrouted(why: Invalid) -> Self {
+        Self::Unrouted(Box::new(why))
+    }
+
+    pub(crate) const fn subscriber(&self) -> Option<&Arc<Subscriber<Db>>> {
+        match self {
+            Self::Handler { subscriber, .. } | Self::Unidentified(subscriber, _) => {
+                Some(subscriber)
+            }
+            Self::Unrouted(_) => None,
+        }
+    }
+
+    pub(crate) fn handler(&self) -> Option<&Registered<Db>> {
+        Some(&self.subscriber()?.handler)
+    }
+
+    pub(crate) const fn id(&self) -> Option<&MessageId> {
+        match self {
+            Self::Handler { id, .. } => Some(id),
+            Self::Unidentified(..) | Self::Unrouted(_) => None,
+        }
+    }
+}
+
+impl<Db: InboxDatabase> Route<Db> {
+    /// Routes a delivery from this source, or a message that was leased from the database.
+    pub(crate) fn targets(&self, received: &Received, row: Option<&LeasedRow>) -> Targets<Db> {
+        let envelope = received.envelope();
+        let mut targets = match row {
+            Some(row) => self.targets_of_row(received, row),
+            None => {
+                let type_name = envelope.type_name();
+                let subscribers = self.subscribers_of(type_name.as_deref());
+                subscribers
+                    .map(|it| self.target_of_delivery(envelope, type_name.as_deref(), it))
+                    .collect()
+            }
+        };
+        if targets.is_empty() {
+            targets.extend(self.without_handler(envelope));
+        }
+        targets
+    }
+
+    /// Counts and identifies a delivery for one of the subscribers that take its type.
+    pub(crate) fn target_of_delivery(
+        &self,
+        envelope: &Envelope,
+        type_name: Option<&str>,
+        subscriber: &Arc<Subscriber<Db>>,
+    ) -> Target<Db> {
+        subscriber.handler.count_delivery(&self.source, type_name);
+        target(
+            subscriber,
+            self.identify(envelope, &subscriber.handler.spec),
+        )
+    }
+
+    /// A row runs only for its own consumer. If it was routed, its lease has already matched it with a handler.
+    fn targets_of_row(&self, received: &Received, row: &LeasedRow) -> Targets<Db> {
+        let type_name = received.content().message_type();
+        let takers = || self.subscribers_of(type_name.as_deref());
+        let own = takers().find(|it| it.handler.spec.consumer == row.consumer);
+        let mut targets = Targets::new();
+        if let Some(own) = own {
+            // The relay that routed a local message may be in another process.
+            if self.is_local && !row.is_retry {
+                own.handler
+                    .count_delivery(&self.source, type_name.as_deref());
+            }
+            let identify = || self.identify(received.envelope(), &own.handler.spec);
+            targets.push(target(
+                own,
+                recorded_id(&row.kind).map_or_else(identify, Ok),
+            ));
+        }
+        // The recipients change if only others take the message, or if a consumer was added since it got its rows.
+        if let RowKind::Unrouted(_, recipients) = &row.kind
+            && takers().any(|it| own.is_none() || !recipients.reaches(it.handler.spec.consumer))
+        {
+            let why = "other consumers take the message".to_owned();
+            targets.push(Target::unrouted(Invalid::NoHandler(why)));
+        }
+        targets
+    }
+
+    /// Returns the target of a message that no handler takes, or `None` if its type is ignored.
+    pub(crate) fn without_handler(&self, envelope: &Envelope) -> Option<Target<Db>> {
+        // A type from a later place may not be the message's own, so it is no reason to ignore the message.
+        if let Some(why) = self.format.unreadable(envelope, &Place::TypeProperty) {
+            return Some(Target::unrouted(Invalid::UnreadableType(why)));
+        }
+        let why = match envelope.type_name().as_deref() {
+            Some(name) if self.ignored.contains(name) => return None,
+            Some(name) => format!(
+                "no handler takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
+                 builder's `.ignore([..])`, or locate the real type with \
+                 `SourceConfig::new(source).message_type(place)`",
+                self.types_taken()
+            ),
+            None => format!(
+                "the message has no type, and the handlers of its source take only {}; set the type in the \
+                 producer, locate it with `SourceConfig::new(source).message_type(place)`, or remove a handler's `on`",
+                self.types_taken()
+            ),
+        };
+        Some(Target::unrouted(Invalid::NoHandler(why)))
+    }
+
+    fn types_taken(&self) -> String {
+        let types = self.handlers().flat_map(|handler| handler.spec.on);
+        list(BTreeSet::from_iter(types.copied()).into_iter())
+    }
+
+    /// Dead-letters a message that cannot be given to a handler, with as much of its identity as is known.
+    pub(crate) async fn dead_letter(
+        &self,
+        conn: &mut Connection<'_, Db>,
+        message: &Message<'_>,
+        invalid: &Invalid,
+        text: &FailureText,
+    ) -> Outcome {
+        let envelope = message.content.envelope;
+        let id = match message.row.map(|row| &row.kind) {
+            Some(kind @ (RowKind::Stored(_) | RowKind::Parked(_))) => {
+                recorded_id(kind).map(|it| it.0)
+            }
+            // This dead letter has a consumer, so its replay would claim this id. It must not be a guess.
+            Some(RowKind::Unidentified(_)) if message.spec.is_none() => None,
+            _ => self.id_of(envelope, message.spec.and_then(|it| it.id)).ok(),
+        };
+        let tenant = self.tenant_of(envelope).ok().flatten();
+        dead_letter_invalid(conn, message, id, tenant, invalid, text, &self.recipients).await
+    }
+}
+
+/// Returns the id and the creation time that a row has for its message.
+fn recorded_id(kind: &RowKind) -> Option<(MessageId, Option<SystemTime>)> {
+    let message = kind.identified()?;
+    Some((
+        MessageId::from_stored(message.id()).ok()?,
+        message.created_at,
+    ))
+}
+
+fn target<Db: InboxDatabase>(
+    subscriber: &Arc<Subscriber<Db>>,
+    identified: Result<(MessageId, Option<SystemTime>), Invalid>,
+) -> Target<Db> {
+    let subscriber = Arc::clone(subscriber);
+    match identified {
+        Ok((id, created_at)) => Target::Handler {
+            subscriber,
+            id,
+            created_at,
+        },
+        Err(why) => Target::Unidentified(subscriber, Box::new(why)),
+    }
+}
