@@ -13,15 +13,16 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::Admin;
 use crate::context::Context;
 use crate::db::InboxDatabase;
-use crate::dispatch::{
-    BrokerReceiver, Dispatcher, Job, Outcome, ProcessError, ProcessRequest, Processor, nack,
-    run_worker,
-};
-use crate::maintenance::{ConsumerRecords, Purge, Reporter, nodes};
+use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
+use crate::dispatch::{Dispatcher, Job, nack, run_worker};
+use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
 use crate::process::Registered;
+use crate::records::ConsumerRecords;
+use crate::reports::Reporter;
 use crate::routing::Route;
+use crate::sources::BrokerReceiver;
 use crate::stored::{Leaser, Poller, listen, run_store};
 use crate::task::spawn;
 

@@ -133,6 +133,7 @@ pub mod config;
 mod connection;
 mod context;
 mod db;
+mod direct;
 mod dispatch;
 pub mod guide;
 mod inbox;
@@ -143,10 +144,13 @@ pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;
 mod process;
+mod records;
+mod reports;
 mod routing;
 mod serde_time;
 mod settings;
 mod signal;
+mod sources;
 mod stored;
 mod task;
 #[cfg(feature = "testing")]
@@ -155,7 +159,7 @@ mod wording;
 
 pub use config::builder::InboxBuilder;
 pub use db::InboxDatabase;
-pub use dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
+pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub use inbox::Inbox;
 pub use maintenance::migrate;
 pub use observe::LOG_FILTER;

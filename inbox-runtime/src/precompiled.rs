@@ -20,7 +20,7 @@ use crate::admin::{AdminError, DeadLetterEntry, Reassignment};
 use crate::config::BuildError;
 use crate::config::builder::InboxBuilder;
 use crate::db::{InboxDatabase, MigrationError};
-use crate::dispatch::{Outcome, ProcessError, ProcessRequest, Processor};
+use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
 use crate::inbox::{Inbox, ShutdownReport};
 use crate::maintenance::migrate_boxed;
 

@@ -6,11 +6,11 @@ use std::time::{Duration, SystemTime};
 use super::behind::behind_alert;
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, StatisticsRows, Timestamped};
-use crate::maintenance::estimate::{CatchUp, Trends};
-use crate::maintenance::fleet::{Fleet, Queue};
-use crate::maintenance::history::{Bucket, Resolution};
-use crate::maintenance::reports::{MessageCounts, ProcessReport, elapsed};
 use crate::observe::{Alert, AlertKind, LastError};
+use crate::reports::documents::{MessageCounts, ProcessReport, elapsed};
+use crate::reports::estimate::{CatchUp, Trends};
+use crate::reports::fleet::{Fleet, Queue};
+use crate::reports::history::{Bucket, Resolution};
 use crate::settings::Subscription;
 
 /// The activity of one consumer across all processes.

@@ -7,9 +7,10 @@ use super::{Admin, AdminError, TableStats};
 use crate::db::{
     Destinations, InboxDatabase, OutboxSize, StatisticsRows, StoredMessage, Timestamped, Unfinished,
 };
-use crate::maintenance::reports::ProcessReport;
-use crate::maintenance::{is_same_queue, nodes, partitions};
+use crate::maintenance::{nodes, partitions};
 use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
+use crate::reports::documents::ProcessReport;
+use crate::settings::is_same_queue;
 use crate::wording::{count_of, format_duration, list};
 
 /// How long a message may be due, and how long it may be delayed, without an alert.

@@ -3,10 +3,10 @@
 use std::time::SystemTime;
 
 use crate::db::OutboxSize;
-use crate::maintenance::estimate::{CatchUp, Trend};
-use crate::maintenance::fleet::{Consumer, Fleet, Reader};
-use crate::maintenance::history::Bucket;
 use crate::observe::{Alert, AlertKind, Histogram, Subject};
+use crate::reports::estimate::{CatchUp, Trend};
+use crate::reports::fleet::{Consumer, Fleet, Reader};
+use crate::reports::history::Bucket;
 use crate::wording::{latency, number, span};
 
 pub(super) fn behind_alert(

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::{Admin, AdminError};
 use crate::connection::read_consumers;
 use crate::db::{ConsumerRow, InboxDatabase};
-use crate::dispatch::FINGERPRINT_DIGITS;
+use crate::records::FINGERPRINT_DIGITS;
 use crate::settings::RoutingEntry;
 
 /// A consumer's retention, [id rules](crate::guide::glossary) and pause state. Returned by [`Admin::consumers`].

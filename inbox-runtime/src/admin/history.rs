@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, ReportRows, Timestamped};
-use crate::maintenance::history::{Bucket, Checkpoint, Resolution};
-use crate::maintenance::reports::{MessageCounts, ProcessReport, elapsed};
+use crate::reports::documents::{MessageCounts, ProcessReport, elapsed};
+use crate::reports::history::{Bucket, Checkpoint, Resolution};
 
 /// The time that a [`History`] covers. A history that has only just begun has finer points.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, address, read_namespace, read_server_name};
-use crate::maintenance::reports::ProcessReport;
+use crate::reports::documents::ProcessReport;
 
 impl<Db: InboxDatabase> Admin<Db> {
     /// Returns the part of the [installation's name](Self::installation) that is known even if the database is down.

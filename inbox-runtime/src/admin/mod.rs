@@ -53,9 +53,9 @@ pub use crate::db::{
     StoredDeadLetter, StoredEntry, StoredMessage, Unfinished, UnknownReason, WaitingEntry,
     WaitingId, WaitingState,
 };
-pub use crate::maintenance::estimate::CatchUp;
-pub use crate::maintenance::reports::MessageCounts;
 pub use crate::observe::LastError;
+pub use crate::reports::documents::MessageCounts;
+pub use crate::reports::estimate::CatchUp;
 pub use crate::settings::Subscription;
 #[doc(inline)]
 pub use inbox_core::__internal::InvalidDocument;

@@ -8,9 +8,9 @@ use futures_util::FutureExt as _;
 use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
 use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
-use crate::maintenance::reporter::measure;
-use crate::maintenance::reports::{ProcessReport, TablesReport};
 use crate::observe::Alert;
+use crate::reports::documents::{ProcessReport, TablesReport};
+use crate::reports::reporter::measure;
 use crate::settings::Subscription;
 
 /// How long a process is listed after its last report, and how long table statistics are reused.

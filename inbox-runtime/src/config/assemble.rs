@@ -13,20 +13,21 @@ use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
 use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
-use crate::dispatch::{
-    Backlog, Breakers, BrokerReceiver, Dispatcher, DueRows, Job, LaneBacklog, Processor, Queue,
-    SourceChecks,
-};
+use crate::direct::Processor;
+use crate::dispatch::{Backlog, Breakers, Dispatcher, DueRows, Job, LaneBacklog, Queue};
 use crate::inbox::Inbox;
-use crate::maintenance::{ConsumerRecords, Purge, Reporter};
+use crate::maintenance::Purge;
 use crate::observe::{
     Alerts, BacklogTracker, Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters,
     SourceTracker, Subject, Workers,
 };
 use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, Turnstiles, listens_to};
+use crate::records::ConsumerRecords;
+use crate::reports::Reporter;
 use crate::routing::{Route, Subscriber};
 use crate::settings::{SourceConfig, SubscriptionCounter};
+use crate::sources::{BrokerReceiver, SourceChecks};
 use crate::stored::Poller;
 
 /// The claim timeout when a client or all other workers are waiting.

@@ -13,15 +13,13 @@ use super::assemble::assemble;
 use super::checks;
 use super::values::{Config, identifies_for};
 use crate::db::{InboxDatabase, InspectOptions, Inspection, SessionConfig, Severity};
-use crate::dispatch::{PayloadLimit, SourceChecks};
 use crate::inbox::Inbox;
-use crate::maintenance::{
-    BrokerName, NotRegistered, check_broker, inspect, migrate_tables, record_broker,
-    recorded_namespace,
-};
+use crate::maintenance::{inspect, migrate_tables};
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
-use crate::settings::SourceConfig;
+use crate::records::{NotRegistered, check_broker, record_broker, recorded_namespace};
+use crate::settings::{BrokerName, SourceConfig};
+use crate::sources::{PayloadLimit, SourceChecks};
 use crate::task::timeout;
 
 /// How long a broker may take to report its settings before the inbox is built without them.

@@ -52,7 +52,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
     }
 
     /// Reads the records unless that has happened within the poll interval.
-    pub(super) async fn refresh_controls(&self) -> Result<(), Retry> {
+    pub(crate) async fn refresh_controls(&self) -> Result<(), Retry> {
         let (cx, now) = (&self.cx, Instant::now());
         let is_fresh = || {
             self.controls
@@ -94,7 +94,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
     }
 
     /// Waits until a source's pause state is `is_paused`. A source is paused while any of its inline consumers is.
-    pub(super) async fn wait_for_pause_state(&self, route: &Route<Db>, is_paused: bool) {
+    pub(crate) async fn wait_for_pause_state(&self, route: &Route<Db>, is_paused: bool) {
         let has_that_state = |paused: &BTreeSet<String>| {
             let mut inline = route.handlers().filter(|handler| !handler.spec.is_stored());
             inline.any(|handler| paused.contains(handler.spec.consumer)) == is_paused

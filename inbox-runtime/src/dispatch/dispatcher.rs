@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::db::InboxDatabase;
 
 /// The key under which a message is processed exactly once.
-pub(super) type Identity = (ConsumerName, MessageId);
+pub(crate) type Identity = (ConsumerName, MessageId);
 
 pub(crate) struct Dispatcher<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,

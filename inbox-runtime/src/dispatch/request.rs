@@ -189,7 +189,7 @@ pub(super) fn refuse_invalid<Db: InboxDatabase>(
 }
 
 /// Returns `true` for a client's request whose copy is in flight in this process.
-pub(super) fn is_in_progress<Db: InboxDatabase>(
+pub(crate) fn is_in_progress<Db: InboxDatabase>(
     dispatcher: &Dispatcher<Db>,
     route: &Route<Db>,
     envelope: &Envelope,
@@ -206,7 +206,7 @@ pub(super) fn is_in_progress<Db: InboxDatabase>(
 }
 
 /// Refuses a request that [is in progress](is_in_progress).
-pub(super) async fn refuse_in_progress(settle: &dyn Settle, token: SettleToken) {
+pub(crate) async fn refuse_in_progress(settle: &dyn Settle, token: SettleToken) {
     settle.reply(&token, Reply::InProgress);
     settle
         .settle(vec![(token, Disposition::Nack { delay: None })])

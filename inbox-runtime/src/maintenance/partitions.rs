@@ -22,7 +22,7 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 const MAX_DEADLOCKS: u32 = 5;
 
 /// Returns `true` if the pool's role may create and drop partitions. Otherwise an operator does that with the CLI.
-pub(super) async fn may_change<Db: InboxDatabase>(
+pub(crate) async fn may_change<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
 ) -> sqlx::Result<bool> {

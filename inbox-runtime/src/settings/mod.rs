@@ -1,6 +1,7 @@
 //! The settings and their defaults. The builder's methods document them.
 
 mod breaker;
+mod broker_name;
 mod durability;
 mod format;
 mod relay;
@@ -12,6 +13,7 @@ mod subscription;
 use std::time::Duration;
 
 pub use self::breaker::CircuitBreaker;
+pub(crate) use self::broker_name::{BrokerName, is_same_queue};
 pub use self::durability::Durability;
 pub(crate) use self::format::Format;
 pub use self::relay::RelayPolicy;

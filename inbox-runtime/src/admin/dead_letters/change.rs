@@ -2,7 +2,7 @@
 
 use inbox_core::Envelope;
 
-use super::{DeadLetters, ReplayOutcome};
+use super::handle::{DeadLetters, ReplayOutcome};
 use crate::admin::AdminError;
 use crate::admin::handle::CLAIM_TIMEOUT;
 use crate::admin::transaction::commit;

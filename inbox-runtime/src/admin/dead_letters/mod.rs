@@ -1,8 +1,7 @@
 //! The public methods for dead letters. Their transactions are in `change.rs`.
 
 mod change;
-
-use std::fmt;
+mod handle;
 
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
@@ -12,6 +11,7 @@ use crate::db::{
 };
 pub(super) use change::Force;
 use change::Record;
+pub use handle::{DeadLetters, ReplayOutcome};
 
 /// The filter conditions that select dead letters.
 const CONDITIONS: &[&str] = &[
@@ -27,74 +27,6 @@ const CONDITIONS: &[&str] = &[
     "until",
     "as_of",
 ];
-
-/// A handle for listing, replaying and discarding dead letters. Created by [`Admin::dead_letters`].
-///
-/// A message that fails permanently is stored as a dead letter, with its original bytes and the reason. It stays until
-/// an operator replays or discards it.
-///
-/// | reason | meaning | remedy |
-/// |---|---|---|
-/// | `attempts_exhausted`, `rejected`, `undecodable` | The handler failed. | Fix it, then replay. |
-/// | `invalid_tenant` | The message has no valid tenant. | Fix `.tenant(..)` and replay, or resend and discard. |
-/// | `unknown_type` | No handler subscribes to the type. | Register one, then replay. |
-/// | `blocked` | Another dead letter has the same id. | Discard the wrong one and replay the other. |
-/// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
-/// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
-/// | `collision` | Another payload was processed with this id. | Fix the producer, then force a replay or discard. |
-/// | `canceled` | An operator dead-lettered a waiting message. | Replay or discard. |
-///
-/// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.
-///
-/// Methods that take a [`Filter`] support the conditions `consumer`, `tenant`, `source`, `reason`, `cause`,
-/// `message_type`, `message_ids`, `state`, `since`, `until` and `as_of`.
-///
-/// # Cancel safety
-///
-/// You can drop the future of any method. Each transaction commits or rolls back completely, as described for
-/// [`Admin`].
-///
-/// # Examples
-///
-/// ```no_run
-/// # use inbox_runtime::admin::{Admin, AdminError};
-/// # use inbox_runtime::InboxDatabase;
-/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// let letter = admin.dead_letters().get(7).await?;
-/// println!("{}: {}", letter.entry.reason, letter.entry.failure);
-///
-/// // After fixing the cause:
-/// admin.dead_letters().replay(7, "ada").await?;
-/// # Ok(()) }
-/// ```
-#[derive(Debug)]
-pub struct DeadLetters<Db: InboxDatabase> {
-    admin: Admin<Db>,
-}
-
-/// The result of replaying a dead letter.
-///
-/// # Examples
-///
-/// ```
-/// # use inbox_runtime::admin::{Admin, AdminError, ReplayOutcome};
-/// # use inbox_runtime::InboxDatabase;
-/// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// if admin.dead_letters().replay(7, "ada").await? == ReplayOutcome::Duplicate {
-///     println!("the message was already processed");
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum ReplayOutcome {
-    /// The message was queued, and a running inbox will pick it up.
-    Queued,
-    /// The message is already waiting or in flight. Nothing was changed.
-    AlreadyQueued,
-    /// The message was already processed. Nothing was changed.
-    Duplicate,
-}
 
 impl<Db: InboxDatabase> Admin<Db> {
     /// Returns a handle that lists, replays and discards dead letters.
@@ -593,15 +525,5 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             }
         }
         Ok(report)
-    }
-}
-
-impl fmt::Display for ReplayOutcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Queued => "queued for replay",
-            Self::AlreadyQueued => "already queued, nothing changed",
-            Self::Duplicate => "already processed, nothing changed",
-        })
     }
 }

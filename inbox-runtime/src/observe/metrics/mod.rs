@@ -1,13 +1,18 @@
 //! Metric definitions and instruments. Without the `metrics` feature, they compile to nothing.
 
 mod catalog;
-#[cfg_attr(feature = "metrics", path = "facade.rs")]
-#[cfg_attr(not(feature = "metrics"), path = "off.rs")]
-mod instruments;
+#[cfg(feature = "metrics")]
+mod facade;
 mod meters;
+#[cfg(not(feature = "metrics"))]
+mod off;
 
+#[cfg(feature = "metrics")]
+use facade as instruments;
 pub(crate) use instruments::Counter;
 pub(crate) use meters::{
     BacklogStats, HAS_METRICS, Meters, SourceMeters, record_consumer, record_health,
     record_table_stats, sent_messages,
 };
+#[cfg(not(feature = "metrics"))]
+use off as instruments;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use inbox_core::__internal::ErrorClass;
 
 use super::policy::{Action, Facts, decide};
-use super::{Recovery, attempt, dead_letter, in_doubt};
+use super::recovery::Recovery;
+use super::{attempt, dead_letter, in_doubt};
 use crate::backoff;
 use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase};
 use crate::log_limit::log_limited;

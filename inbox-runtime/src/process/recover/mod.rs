@@ -10,6 +10,7 @@ mod in_doubt;
 mod park;
 mod policy;
 mod reclaim;
+mod recovery;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
@@ -20,6 +21,7 @@ pub(crate) use self::dead_letter::{
 };
 pub(crate) use self::park::{park, park_unidentified, route_row};
 pub(crate) use self::policy::Action;
+pub(crate) use self::recovery::Recovery;
 use super::connection::Connection;
 use super::failure::{Abort, Blocked};
 use super::group::Group;
@@ -45,35 +47,6 @@ pub(super) async fn recover<Db: InboxDatabase>(
         }
         Abort::Collision => recovery.collision(conn, group).await,
     }
-}
-
-/// Ends the pass of a message that has failed alone in its group. No commit is in doubt by then.
-#[async_trait]
-pub(crate) trait Recovery<Db: InboxDatabase>: Send {
-    /// Handles a message whose handler ran and was rolled back. `action` is the decision of the failure policy.
-    async fn failed(
-        &mut self,
-        conn: &mut Connection<'_, Db>,
-        group: &mut Group<'_, Db>,
-        action: Action,
-        failure: &FailureText,
-    ) -> Outcome;
-
-    /// Handles a message that must not run. `session` still holds its claim.
-    async fn blocked(
-        &mut self,
-        conn: &mut Connection<'_, Db>,
-        group: &mut Group<'_, Db>,
-        why: Blocked,
-        session: Session<Db>,
-    ) -> Outcome;
-
-    /// Handles a message whose id is known with another payload.
-    async fn collision(
-        &mut self,
-        conn: &mut Connection<'_, Db>,
-        group: &mut Group<'_, Db>,
-    ) -> Outcome;
 }
 
 /// The usual recovery, which records failures in the database as attempts and dead letters.

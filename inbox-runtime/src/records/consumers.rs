@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
 use indexmap::IndexMap;
 
-use super::partitions;
+use super::id_rules::{IdChange, Usage};
 use super::relay::{DeclaredRelay, subscribe};
 use super::usage::usage;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
@@ -16,8 +16,8 @@ use crate::context::Context;
 use crate::db::{
     ConsumerRow, Destinations, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
 };
-use crate::dispatch::{IdChange, Usage};
 use crate::log_limit::log_limited;
+use crate::maintenance::partitions;
 use crate::observe::{AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::format_duration;

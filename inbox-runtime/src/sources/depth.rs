@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_core::adapter::{QueueDepth, Source};
 
-use super::source_checks::ask;
+use super::checks::ask;
 use crate::context::Context;
 use crate::db::InboxDatabase;
 use crate::observe::SourceTracker;

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
-use super::reports::{Limits, elapsed};
+use super::documents::{Limits, elapsed};
 use crate::db::{OutboxSize, Report};
 use crate::observe::BacklogStats;
 

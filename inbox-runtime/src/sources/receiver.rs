@@ -9,16 +9,12 @@ use futures_util::FutureExt as _;
 use inbox_core::__internal::Mode;
 use inbox_core::adapter::{Assignment, Source, SourceError};
 
+use super::checks::SourceChecks;
 use super::depth;
-use super::dispatcher::Dispatcher;
 use super::gap;
-use super::intake::Intake;
-use super::prefetch::Prefetch;
-use super::receipt::Receipt;
-use super::request;
-use super::source_checks::SourceChecks;
 use crate::backoff;
 use crate::db::{InboxDatabase, Received};
+use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt, request};
 use crate::log_limit::log_limited;
 use crate::observe::SourceTracker;
 use crate::routing::Route;

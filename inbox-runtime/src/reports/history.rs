@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
-use super::reports::{ProcessReport, Totals, elapsed};
+use super::documents::{ProcessReport, Totals, elapsed};
 use crate::db::{Report, Timestamped};
 
 #[cfg(test)]

@@ -14,10 +14,10 @@ use inbox_core::__internal::ErrorClass;
 use indexmap::IndexMap;
 use tokio_util::sync::CancellationToken;
 
+use super::documents::{Limits, ProcessReport, TablesReport, elapsed};
 use super::estimate::Trends;
 use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
-use super::reports::{Limits, ProcessReport, TablesReport, elapsed};
 use super::snapshot::Snapshot;
 use crate::connection::{Checkout, read, with_timeout};
 use crate::context::Context;

@@ -21,17 +21,17 @@ impl BrokerName {
     }
 
     /// Returns the name to record.
-    pub(super) fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         self.given.as_ref().unwrap_or(&self.address)
     }
 
-    pub(super) fn is_in(&self, recorded: &[String]) -> bool {
+    pub(crate) fn is_in(&self, recorded: &[String]) -> bool {
         recorded.iter().any(|one| one == self.as_str())
     }
 
     /// Returns `true` if the relay may send from an outbox with these names. An outbox that has no given name yet
     /// adopts one from a relay whose address it knows.
-    pub(super) fn fits(&self, recorded: &[String]) -> bool {
+    pub(crate) fn fits(&self, recorded: &[String]) -> bool {
         let is_named = self.given.is_some() && recorded.iter().any(|one| one.starts_with(GIVEN));
         let knows_address = recorded.iter().any(|one| share_a_node(one, &self.address));
         recorded.is_empty() || self.is_in(recorded) || (knows_address && !is_named)

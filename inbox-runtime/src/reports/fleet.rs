@@ -5,11 +5,11 @@ use std::time::SystemTime;
 
 use indexmap::IndexMap;
 
-use super::broker_name::is_same_queue;
+use super::documents::{ConsumerReport, ProcessReport, SourceReport, elapsed};
 use super::estimate::{Backlog, Load};
-use super::reports::{ConsumerReport, ProcessReport, SourceReport, elapsed};
 use crate::db::Timestamped;
 use crate::observe::{AlertKind, Histogram};
+use crate::settings::is_same_queue;
 
 #[cfg(test)]
 mod tests;

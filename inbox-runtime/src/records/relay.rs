@@ -7,10 +7,10 @@ use std::time::Duration;
 use inbox_core::__internal::with_causes;
 use sqlx::Pool;
 
-use super::broker_name::BrokerName;
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{Destinations, InboxDatabase, RelayRow, RelayRows, Standbys};
+use crate::settings::BrokerName;
 use crate::wording::list;
 
 /// The values that a process with a publisher records.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::Envelope;
 use inbox_core::adapter::{Gap, Source};
 
-use super::source_checks::ask;
+use super::checks::ask;
 use crate::backoff;
 use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;

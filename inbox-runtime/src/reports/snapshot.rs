@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::reports::{ConsumerReport, MessageCounts, SourceReport, Totals};
+use super::documents::{ConsumerReport, MessageCounts, SourceReport, Totals};
 use crate::observe::{Activity, Monitor};
 
 /// The counters at one moment. The default is the start of the process.

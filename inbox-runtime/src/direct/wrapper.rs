@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use inbox_core::__internal::HandlerSpec;
 
-use super::direct::ProcessError;
+use super::outcome::ProcessError;
 use crate::db::InboxDatabase;
 use crate::process::{Registered, listens_to, takes_type};
 use crate::wording::list;

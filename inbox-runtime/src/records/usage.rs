@@ -5,11 +5,11 @@
 
 use inbox_core::__internal::with_causes;
 
-use super::reports::ProcessReport;
+use super::id_rules::Usage;
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, ReportRows};
-use crate::dispatch::Usage;
+use crate::reports::documents::ProcessReport;
 
 pub(super) async fn usage<Db: InboxDatabase>(cx: &Context<Db>, row: &ConsumerRow) -> Usage {
     // Only the removal of claims sets the watermark.

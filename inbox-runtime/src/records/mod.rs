@@ -1,0 +1,13 @@
+//! The settings that all processes must agree on, which each one records in the database when it starts: id rules,
+//! retention, standbys, local subscriptions, the outbox's broker and the namespace.
+
+mod consumers;
+mod id_rules;
+mod namespace;
+mod relay;
+mod usage;
+
+pub(crate) use consumers::{ConsumerRecords, NotRegistered};
+pub(crate) use id_rules::FINGERPRINT_DIGITS;
+pub(crate) use namespace::recorded_namespace;
+pub(crate) use relay::{check_broker, record_broker};
