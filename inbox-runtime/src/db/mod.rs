@@ -75,7 +75,8 @@ pub(crate) use tables::namespace::{create_namespace, read_namespace};
 #[cfg(feature = "admin")]
 pub use tables::outbox::OutboxEntry;
 pub(crate) use tables::outbox::{
-    OutboxMessage, OutboxPosition, OutboxRows, OutboxStatus, PublishOutcome, ResendPosition, Round,
+    OutboxKind, OutboxMessage, OutboxPoll, OutboxPosition, OutboxRows, PublishOutcome,
+    ResendPosition, Round,
 };
 pub use tables::outbox::{OutboxSize, OutboxState, ResendReport};
 pub use tables::partitions::Partition;
@@ -88,7 +89,7 @@ pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 #[cfg(feature = "admin")]
 pub use tables::stored::{BlockedKey, ReassignReport, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
-    FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
+    FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
     StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
 #[cfg(feature = "admin")]
@@ -107,6 +108,7 @@ pub(crate) use values::local::{Destinations, LocalSubscription, Subscribers};
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};
+pub(crate) use values::status::MessageStatus;
 pub(crate) use values::tenant::UNKNOWN_TENANT;
 pub(crate) use values::unidentified::Recipients;
 pub use worker::commit::{CommitOutcome, CommitRequest};

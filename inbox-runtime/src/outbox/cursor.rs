@@ -3,7 +3,7 @@
 //! Skipping a pending row would let a later message with its key overtake it. The scan for pending rows therefore
 //! passes an id only when it is *final*: every transaction that may have taken this id or a lower one has ended.
 
-use crate::db::{InboxDatabase, OutboxPosition, OutboxRows, OutboxStatus};
+use crate::db::{InboxDatabase, OutboxPoll, OutboxPosition, OutboxRows};
 
 /// The writers are listed only when more ids than this are not known to be final.
 const MAX_LAG: i64 = 1000;
@@ -24,13 +24,13 @@ impl Cursor {
         &mut self,
         rows: &mut OutboxRows<'_, Db>,
         is_full: bool,
-    ) -> sqlx::Result<OutboxStatus> {
+    ) -> sqlx::Result<OutboxPoll> {
         let from = if is_full {
             OutboxPosition::default()
         } else {
             self.position
         };
-        let status = rows.status(from).await?;
+        let status = rows.poll(from).await?;
         // The table was emptied or restored, so ids may be used again.
         if status.last_id < self.next_id {
             *self = Self::default();

@@ -26,7 +26,7 @@ pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> P
         || (is_unroutable && message.unroutable_for >= policy.unroutable_for)
     {
         let blocks_key = policy.after_dead_letter == AfterDeadLetter::Block
-            && message.resend.is_none()
+            && !message.is_resent()
             && message.key.is_some();
         return PublishOutcome::Dead {
             failure,

@@ -50,7 +50,7 @@ impl Resends {
         let (Some(sweep), false) = (&mut self.sweep, self.is_stalled) else {
             return;
         };
-        if let Some(first) = messages.iter().find(|message| message.resend.is_some()) {
+        if let Some(first) = messages.iter().find(|message| message.is_resent()) {
             sweep.row = first.row;
         } else {
             self.sweep = None;
@@ -74,7 +74,7 @@ impl Resends {
         self.is_stalled = sent.tried.is_empty();
         let mut destinations = IndexMap::<_, bool>::new();
         let results = sent.tried.iter().map(|(message, _)| message).zip(outcomes);
-        for (message, (_, outcome)) in results.filter(|(message, _)| message.resend.is_some()) {
+        for (message, (_, outcome)) in results.filter(|(message, _)| message.is_resent()) {
             *destinations.entry(&message.destination).or_default() |=
                 *outcome == PublishOutcome::Sent;
         }

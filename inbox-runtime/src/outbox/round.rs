@@ -17,7 +17,9 @@ use crate::connection::{
     ConnectionGuard, RELEASE_AFTER, STATEMENT_LIMIT, release_at, with_timeout,
 };
 use crate::context::Context;
-use crate::db::{Begin, InboxDatabase, OutboxMessage, PublishOutcome, Round, Server, Session};
+use crate::db::{
+    Begin, InboxDatabase, OutboxKind, OutboxMessage, PublishOutcome, Round, Server, Session,
+};
 
 /// The maximum pause after a round that could not reach the broker. It is short because only one destination may be
 /// down.
@@ -112,7 +114,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let read = taken.as_ref().map_or(&[][..], |(_, messages)| messages);
         self.resends.record_read(read, began.elapsed());
         let (round, messages) = taken?;
-        let is_due = |message: &OutboxMessage| !message.is_new && message.resend.is_none();
+        let is_due = |message: &OutboxMessage| message.kind == OutboxKind::Due;
         if with_due && !skipped.is_empty() && !messages.iter().any(is_due) {
             self.empty_scans.record(began.elapsed());
         }
@@ -153,7 +155,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let has_sent = tried.iter().any(|(_, result)| result.is_ok());
         let mut unreached = tried.iter().filter(|(_, result)| outage(result).is_some());
         // Retries have their own delays. New messages are read only once, and those behind them may be deliverable.
-        let is_out = !round.has_more_new && unreached.any(|(message, _)| message.is_new);
+        let is_out = !round.has_more_new && unreached.any(|(message, _)| message.is_new());
         if has_sent {
             self.outages = 0;
         } else if is_out {
@@ -230,7 +232,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 let delivered = local::deliver(self.cx, session, &sent.local).await?;
                 outcomes.extend_from_slice(&delivered);
                 let resent = Vec::from_iter(sent.tried.iter().zip(&*outcomes).filter_map(
-                    |((message, _), (row, outcome))| Some((*row, message.resend?, outcome)),
+                    |((message, _), (row, outcome))| match message.kind {
+                        OutboxKind::Resent(resend) => Some((*row, resend, outcome)),
+                        OutboxKind::New | OutboxKind::Due => None,
+                    },
                 ));
                 let moved = delivered.iter().filter(|it| it.1 == PublishOutcome::Sent);
                 let moved = Vec::from_iter(moved.map(|(row, _)| *row));

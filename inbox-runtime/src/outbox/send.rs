@@ -125,12 +125,12 @@ impl Sender {
                         reason,
                     };
                     sent.tried.push((first, Err(invalid)));
-                } else if self.is_late(&first.destination) && !first.is_new {
+                } else if self.is_late(&first.destination) && !first.is_new() {
                     sent.postponed.push((first.row, ROUND_TIMEOUT));
                 } else if self.is_late(&first.destination) || !first.is_loaded || !may_start {
                     // This moves a new message out of the way of those behind it. Any other one stays due.
                     sent.postponed
-                        .extend(first.is_new.then_some((first.row, Duration::ZERO)));
+                        .extend(first.is_new().then_some((first.row, Duration::ZERO)));
                 } else if calls
                     .iter()
                     .any(|call| call.destination == first.destination)
@@ -209,7 +209,7 @@ impl Sender {
     fn finish(&mut self, call: Call, returned: Result<Returned, JoinError>) -> Vec<Attempt> {
         let (tried, took) = returned.unwrap_or_default();
         if took > SLOW_CALL {
-            if tried.iter().any(|(message, _)| message.resend.is_some()) {
+            if tried.iter().any(|(message, _)| message.is_resent()) {
                 self.resend_at = Instant::now() + took;
             }
             self.slow
@@ -288,7 +288,7 @@ fn queues(messages: Vec<OutboxMessage>) -> Vec<VecDeque<OutboxMessage>> {
     let (mut queues, mut of_key) = (Vec::new(), HashMap::new());
     for message in messages {
         let (new, key) = (queues.len(), message.key.clone());
-        let key = key.map(|key| (key, message.resend.is_some()));
+        let key = key.map(|key| (key, message.is_resent()));
         let queue = key.map_or(new, |key| *of_key.entry(key).or_insert(new));
         if queue == new {
             queues.push(VecDeque::new());

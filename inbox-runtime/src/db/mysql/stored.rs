@@ -10,6 +10,7 @@ use crate::db::driver::query::all_rows;
 use crate::db::tables::stored::order::select_head;
 use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
 use crate::db::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
+use crate::db::values::status::MessageStatus::{self, Waiting};
 
 impl Storing for MySql {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
@@ -38,7 +39,7 @@ impl Storing for MySql {
             let select = |key| select_head(rows.table, &consumer, &binary(key));
             let selects = Vec::from_iter(keys.iter().map(select)).join("; ");
             for first in all_rows::<Self>(rows.conn, selects).await? {
-                if first.text(1)? == "waiting" {
+                if MessageStatus::read(&first)? == Waiting {
                     heads.push(first.integer(0)?);
                 }
             }

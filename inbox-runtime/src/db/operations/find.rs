@@ -12,6 +12,9 @@ use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::tables::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants, with_local_messages};
 use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
 use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, WaitingState};
+use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Processing, Stopped};
+use crate::db::values::status::OutboxStatus::Sent;
+use crate::db::values::status::{IS_OVER, IS_WAITING, MessageStatus};
 use crate::db::values::tenant::without_tenant;
 
 /// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
@@ -167,7 +170,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
     /// Reads the tables in the order in which a message passes through them, so that it is found while it moves on.
     pub(crate) async fn all(mut self) -> sqlx::Result<Vec<MessageRecord>> {
         self.attempts_and_steps().await?;
-        self.messages("status <> 'dead'").await?;
+        self.messages(&format!("status <> {Dead}")).await?;
         self.dead_letters("TRUE").await?;
         if Db::HAS_PARTITIONS {
             // Until a partition is indexed by id, reading its primary key takes half as long as reading its rows.
@@ -181,9 +184,9 @@ impl<'c, Db: Dialect> Search<'c, Db> {
 
     /// Returns the rows that still need their payload.
     pub(crate) async fn unfinished(mut self) -> sqlx::Result<Vec<MessageRecord>> {
-        self.messages("status NOT IN ('done', 'dead')").await?;
+        self.messages(&format!("NOT ({IS_OVER})")).await?;
         self.dead_letters(IS_OPEN_LETTER).await?;
-        self.outbox("status <> 'sent'").await?;
+        self.outbox(&format!("status <> {Sent}")).await?;
         Ok(self.records)
     }
 
@@ -206,14 +209,15 @@ impl<'c, Db: Dialect> Search<'c, Db> {
     async fn messages(&mut self, condition: &str) -> sqlx::Result<()> {
         let (messages, letters) = (&self.tables.messages, &self.tables.dead_letters);
         let why = WaitingState::expression::<Db>();
-        let kind = format!("CASE WHEN status IN ('pending', 'waiting') THEN {why} ELSE status END");
-        let time = "CASE WHEN status = 'processing' THEN claimed_at ELSE next_attempt_at END";
+        let kind = format!("CASE WHEN {IS_WAITING} THEN {why} ELSE status END");
+        let time =
+            &format!("CASE WHEN status = {Processing} THEN claimed_at ELSE next_attempt_at END");
         let stored = Select {
             follows_causes: true,
             condition,
             id: "id",
             message_type: "message_type",
-            failure: "CASE WHEN status = 'pending' THEN last_error END",
+            failure: &format!("CASE WHEN status = {Pending} THEN last_error END"),
             has_content: HAS_PAYLOAD,
             ..Select::new::<Db>(messages, &kind, time)
         };
@@ -264,7 +268,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
 
     async fn outbox(&mut self, condition: &str) -> sqlx::Result<()> {
         let from = outbox_by_cause(self.tables);
-        let kind = "CASE WHEN status = 'sent' THEN 'sent' ELSE 'unsent' END";
+        let kind = &format!("CASE WHEN status = {Sent} THEN 'sent' ELSE 'unsent' END");
         let select = Select {
             condition,
             tenant: &outbox_tenants::<Db>(),
@@ -284,7 +288,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         }
         self.add(Select {
             from: &self.tables.outbox,
-            condition: "status <> 'sent' AND is_local = 1 AND caused_by IS NOT NULL",
+            condition: &format!("status <> {Sent} AND is_local = 1 AND caused_by IS NOT NULL"),
             tenant: "tenant",
             published_id: "message_id",
             ..select
@@ -368,18 +372,20 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
     Ok(MessageRecord {
         kind: match &*row.text("kind")? {
             "processed" => RecordKind::Processed,
-            "done" => RecordKind::Stored,
-            "processing" => RecordKind::Running,
             "attempted" => RecordKind::Attempted,
             "open" => RecordKind::DeadLettered,
-            "stopped" => RecordKind::Blocking,
             "replayed" => RecordKind::Replayed,
             "discarded" => RecordKind::Discarded,
             "started" => RecordKind::StepStarted,
             "completed" => RecordKind::StepCompleted,
             "unsent" => RecordKind::Unsent,
             "sent" => RecordKind::Sent,
-            why => RecordKind::Waiting(WaitingState::parse(why)),
+            name => match MessageStatus::parse(name) {
+                Some(Done) => RecordKind::Stored,
+                Some(Processing) => RecordKind::Running,
+                Some(Stopped) => RecordKind::Blocking,
+                _ => RecordKind::Waiting(WaitingState::parse(name)),
+            },
         },
         time: row.time("time_micros")?,
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),

@@ -18,6 +18,7 @@ use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::values::owner::Owner;
+use crate::db::values::status::MessageStatus::Done;
 
 /// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
 pub(in crate::db) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -334,14 +335,15 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
              WHERE {IS_REPLAY_OF_LETTER})))",
         messages = tables.messages,
     );
+    let is_not_done = &*format!("AND waiting.status <> {Done}");
     let (is_open, is_unfinished) = match rows {
         PurgeTarget::Sent => return "FALSE".to_owned(),
         // An operator can also replay a closed dead letter or a done message, which must not repeat an external call.
         PurgeTarget::Steps => ("", ""),
-        PurgeTarget::Claims => (is_open_or_queued.as_str(), "AND waiting.status <> 'done'"),
+        PurgeTarget::Claims => (is_open_or_queued.as_str(), is_not_done),
         _ => (
             "AND letter.replayed_at IS NULL AND letter.discarded_at IS NULL",
-            "AND waiting.status <> 'done'",
+            is_not_done,
         ),
     };
     // No row has an empty consumer. With `=` in place of that list, PostgreSQL 18 reads all messages to hash them.

@@ -17,7 +17,8 @@ use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::tables::outbox::{OutboxRows, OutboxSize};
-use crate::db::tables::stored::IS_CLAIMED;
+use crate::db::values::status::MessageStatus::{Pending, Stopped, Waiting};
+use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER, MessageStatus};
 
 const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
 
@@ -103,9 +104,9 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
         } = self.tables;
         let [open, pending, waiting, blocking] = [
             format!("{dead_letters} WHERE {IS_OPEN_LETTER}"),
-            format!("{messages} WHERE status = 'pending'"),
-            self.in_key_index("waiting"),
-            self.in_key_index("stopped"),
+            format!("{messages} WHERE status = {Pending}"),
+            self.in_key_index(Waiting),
+            self.in_key_index(Stopped),
         ]
         .map(|rows| count_up_to(MAX_COUNT, &rows));
         let select = format!(
@@ -115,7 +116,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
                      (SELECT first_failed_at FROM {attempts} AS failed \
                       WHERE failed.message_id = waiting.message_id AND failed.consumer_name = waiting.consumer_name), \
                      stored_at) AS since \
-                 FROM {messages} AS waiting WHERE status = 'pending' LIMIT {SAMPLE}) AS sample) AS oldest_age",
+                 FROM {messages} AS waiting WHERE status = {Pending} LIMIT {SAMPLE}) AS sample) AS oldest_age",
             age = age::<Db>("min(since)"),
         );
         let row = one_row::<Db>(self.conn, select).await?;
@@ -163,20 +164,19 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
         let is_due = Db::is_reached("next_attempt_at", Db::CURRENT_TIME);
         let [new, retries] = [0, 1].map(|is_retry| {
             format!(
-                "SELECT * FROM (SELECT ordering_key FROM {table} WHERE status = 'pending' AND {is_ours} \
+                "SELECT * FROM (SELECT ordering_key FROM {table} WHERE status = {Pending} AND {is_ours} \
                  AND is_retry = {is_retry} AND {is_due} ORDER BY next_attempt_at LIMIT {MAX_COUNT}) AS sample"
             )
         });
-        let of_key = format!(
-            "{table} WHERE {is_ours} AND ordering_key = moving_key AND status >= 'pending'"
-        );
+        let of_key =
+            format!("{table} WHERE {is_ours} AND ordering_key = moving_key AND {IS_NOT_OVER}");
         // With a plain join, or with `=` on the status, PostgreSQL may choose a plan that reads other keys' rows.
         let followers = match Db::HAS_LATERAL {
             true => format!(
-                "LATERAL (SELECT next_attempt_at FROM {of_key} AND status >= 'waiting' \
+                "LATERAL (SELECT next_attempt_at FROM {of_key} AND status >= {Waiting} \
                  ORDER BY status, id LIMIT {MAX_COUNT}) AS follower"
             ),
-            false => format!("{of_key} AND status = 'waiting'"),
+            false => format!("{of_key} AND status = {Waiting}"),
         };
         format!(
             "WITH due AS ({new} UNION ALL {retries}), \
@@ -199,7 +199,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
     /// Counts each consumer's blocked ordering keys.
     pub(crate) async fn blocked_keys(&mut self) -> sqlx::Result<Vec<Tally>> {
         // `next_attempt_at` is set together with the status.
-        let rows = self.in_key_index("stopped");
+        let rows = self.in_key_index(Stopped);
         self.tally("next_attempt_at", &rows).await
     }
 
@@ -222,9 +222,9 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
     }
 
     /// Repeats the condition of the partial index on ordering keys, so that the index is used.
-    fn in_key_index(&self, status: &str) -> String {
+    fn in_key_index(&self, status: MessageStatus) -> String {
         format!(
-            "{} WHERE ordering_key IS NOT NULL AND status >= 'pending' AND status = '{status}'",
+            "{} WHERE ordering_key IS NOT NULL AND {IS_NOT_OVER} AND status = {status}",
             self.tables.messages
         )
     }

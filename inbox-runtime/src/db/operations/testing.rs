@@ -12,6 +12,7 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{self, ClaimKey};
 use crate::db::tables::dead_letters::IS_BLOCKING;
 use crate::db::values::dead_letter::DeadLetterReason;
+use crate::db::values::status::MessageStatus::Pending;
 
 /// The test kit's tables on one connection. Its methods need no transaction.
 pub(crate) struct TestRows<'c, Db: Dialect> {
@@ -71,8 +72,8 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
 
     pub(crate) async fn unfinished(&mut self, due: Due) -> sqlx::Result<WorkLeft> {
         let is_pending = match due {
-            Due::All => "status = 'pending'",
-            Due::New => "status = 'pending' AND is_retry = 0",
+            Due::All => &format!("status = {Pending}"),
+            Due::New => &format!("status = {Pending} AND is_retry = 0"),
         };
         let first = |condition: &str| {
             let (messages, until) = (&self.tables.messages, until::<Db>("next_attempt_at"));
@@ -92,7 +93,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     /// Returns the rows that wait only for their time, oldest first.
     pub(crate) async fn pending(&mut self) -> sqlx::Result<Vec<i64>> {
         let messages = &self.tables.messages;
-        let select = format!("SELECT id FROM {messages} WHERE status = 'pending' ORDER BY id");
+        let select = format!("SELECT id FROM {messages} WHERE status = {Pending} ORDER BY id");
         let rows = all_rows::<Db>(self.conn, select).await?;
         rows.iter().map(|row| row.integer(0)).collect()
     }
@@ -101,7 +102,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     pub(crate) async fn make_new(&mut self, row: i64) -> sqlx::Result<()> {
         let (messages, past) = (&self.tables.messages, Db::now_plus("-1000"));
         let update = format!(
-            "UPDATE {messages} SET is_retry = 0, next_attempt_at = {past} WHERE id = {row} AND status = 'pending'"
+            "UPDATE {messages} SET is_retry = 0, next_attempt_at = {past} WHERE id = {row} AND status = {Pending}"
         );
         run::<Db>(self.conn, update).await
     }

@@ -35,6 +35,8 @@ use crate::db::startup::inspect::Finding;
 use crate::db::tables::consumers::{ConsumerRow, ConsumerRows};
 use crate::db::tables::partitions::{Coverage, Partition, missing, period_start};
 use crate::db::values::periods::Periods;
+use crate::db::values::status::IS_NOT_OVER;
+use crate::db::values::status::MessageStatus::Pending;
 
 /// The lock timeout exceeds the second after which autovacuum gives up its lock.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '3s'; \
@@ -508,7 +510,7 @@ fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> Stri
     let needed = format!(
         "SELECT message_id, created_at FROM {dead_letters} WHERE {is_inside} \
          UNION SELECT message_id, created_at FROM {messages} WHERE {is_inside} \
-             AND (status = 'pending' OR claimed_at IS NOT NULL OR (ordering_key IS NOT NULL AND status >= 'pending'))"
+             AND (status = {Pending} OR claimed_at IS NOT NULL OR (ordering_key IS NOT NULL AND {IS_NOT_OVER}))"
     );
     let partition = qualified(names, &table.name);
     match &names.tenant {

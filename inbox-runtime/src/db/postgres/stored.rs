@@ -21,6 +21,7 @@ use crate::db::tables::stored::order::{order_lock, select_head};
 use crate::db::tables::stored::{
     LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
 };
+use crate::db::values::status::MessageStatus::Waiting;
 
 impl Storing for Postgres {
     fn find_copies<'a>(
@@ -117,7 +118,7 @@ impl Storing for Postgres {
         keys: &[&str],
     ) -> sqlx::Result<Vec<i64>> {
         let select = format!(
-            "SELECT id FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first WHERE status = 'waiting'",
+            "SELECT id FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first WHERE status = {Waiting}",
             keys = texts(keys.iter().copied().map(Some)),
             first = select_head(rows.table, &text(consumer).to_string(), "asked.key"),
         );

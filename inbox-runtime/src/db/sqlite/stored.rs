@@ -9,6 +9,7 @@ use crate::db::driver::query::Query;
 use crate::db::tables::stored::order::select_head;
 use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
 use crate::db::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
+use crate::db::values::status::MessageStatus::{self, Waiting};
 
 impl Storing for Sqlite {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
@@ -32,7 +33,7 @@ impl Storing for Sqlite {
         for key in keys {
             let select = Query::<Self>::new(select_head(rows.table, "$1", "$2"));
             if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await?
-                && first.text(1)? == "waiting"
+                && MessageStatus::read(&first)? == Waiting
             {
                 heads.push(first.integer(0)?);
             }

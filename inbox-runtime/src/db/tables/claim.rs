@@ -20,9 +20,6 @@ pub(in crate::db) const KEY_COLUMNS: &str = "message_id, consumer_name";
 /// The condition for the key that [`ClaimKey::query`] binds.
 pub(in crate::db) const BY_KEY: &str = "message_id = $1 AND consumer_name = $2";
 
-/// The condition for a stored or parked message that is not finished.
-pub(in crate::db) const IS_OPEN: &str = "status IN ('waiting', 'pending', 'processing')";
-
 /// The outcomes of claims made right after another transaction ended. An error here does not affect that transaction.
 pub(crate) type NextClaimed = Option<sqlx::Result<Vec<ClaimOutcome>>>;
 

@@ -11,6 +11,8 @@ use super::filter::Filter;
 use crate::db::driver::dialect::{Dialect, has_id, list};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
+use crate::db::values::status::IS_OVER;
+use crate::db::values::status::OutboxStatus::Sent;
 
 /// The condition that a stored message, dead letter or outbox row was not erased. The `sql` folder repeats it.
 /// Only an outbox row can lack headers.
@@ -124,11 +126,11 @@ impl Erasable {
             ),
             Self::Messages => (
                 "headers = 'erased', payload = $1, last_error = NULL",
-                "status IN ('done', 'dead')",
+                IS_OVER,
             ),
             Self::Outbox => (
                 "headers = 'erased', payload = $1, failure = NULL",
-                "status = 'sent'",
+                &*format!("status = {Sent}"),
             ),
             Self::Steps => ("result = $1", "TRUE"),
             Self::Attempts => ("last_failure = ''", "TRUE"),

@@ -7,5 +7,6 @@ pub(super) mod local;
 pub(super) mod owner;
 pub(super) mod periods;
 pub(super) mod row_id;
+pub(super) mod status;
 pub(super) mod tenant;
 pub(super) mod unidentified;

@@ -5,7 +5,8 @@ use super::response;
 use crate::db::database::Storing;
 use crate::db::tables::attempts;
 use crate::db::tables::claim::BY_KEY;
-use crate::db::tables::stored::{FinalStatus, StoredRows};
+use crate::db::tables::stored::StoredRows;
+use crate::db::values::status::MessageStatus;
 
 /// Ends the leases, saves the response and forgets earlier failures. Returns `false` if a lease was lost.
 pub(in crate::db) async fn write<Db: Storing>(
@@ -14,7 +15,7 @@ pub(in crate::db) async fn write<Db: Storing>(
     done: &CommitRequest<'_>,
 ) -> sqlx::Result<bool> {
     let mut rows = StoredRows::<Db>::new(conn, statements);
-    if !rows.end(done.leases, FinalStatus::Done).await? {
+    if !rows.end(done.leases, MessageStatus::Done).await? {
         return Ok(false);
     }
     if let (Some(response), [key]) = (done.response.map(response::encode), done.keys) {

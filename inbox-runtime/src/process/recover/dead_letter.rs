@@ -10,8 +10,8 @@ use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
 use crate::context::Context;
 use crate::db::{
-    ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, FinalStatus,
-    InboxDatabase, Recipients, RowKind, Session, StoredCopy, UNKNOWN_TENANT,
+    ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText,
+    InboxDatabase, MessageStatus, Recipients, RowKind, Session, StoredCopy, UNKNOWN_TENANT,
 };
 use crate::log_limit::log_limited;
 use crate::observe::Event;
@@ -507,12 +507,12 @@ async fn write<Db: InboxDatabase>(
     storing::<Db, _>(message, STORING, writing).await
 }
 
-fn ending(message: &Message<'_>, reason: DeadLetterReason) -> FinalStatus {
+fn ending(message: &Message<'_>, reason: DeadLetterReason) -> MessageStatus {
     // After a collision, a message with this id was processed.
     if message.blocks_ordering_key && reason != DeadLetterReason::Collision {
-        FinalStatus::Blocking
+        MessageStatus::Stopped
     } else {
-        FinalStatus::Dead
+        MessageStatus::Dead
     }
 }
 
@@ -522,7 +522,7 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
     }
     message.counters.activity.record_error(letter.text.as_str());
     let ending = message.stored_row().map(|_| ending(message, letter.reason));
-    log_dead_letter(letter, ending.map(|it| it == FinalStatus::Blocking));
+    log_dead_letter(letter, ending.map(|it| it == MessageStatus::Stopped));
 }
 
 pub(crate) fn log_dead_letter(letter: &DeadLetter<'_>, blocks_ordering_key: Option<bool>) {

@@ -12,6 +12,7 @@ use crate::db::driver::dialect::{Dialect, as_micros, has_id};
 use crate::db::driver::query::{Query, Row, changed};
 use crate::db::tables::filter::Filter;
 use crate::db::values::row_id::OutboxId;
+use crate::db::values::status::OutboxStatus::{Dead, Sent, Waiting};
 use crate::db::values::tenant::without_tenant;
 
 /// An unsent outbox message, without its payload.
@@ -86,7 +87,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
              WHERE {} LIMIT $2",
             as_micros::<Db>("created_at"),
             self.table,
-            state.oldest_first(&format!("AND id > $1{}", filter.period::<Db>("created_at"))),
+            state
+                .status()
+                .oldest_first(&format!("AND id > $1{}", filter.period::<Db>("created_at"))),
         ));
         let rows = select.integer(after).integer(limit).uncached();
         rows.all(self.conn)
@@ -118,10 +121,11 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Makes these rows due now if they are dead or scheduled. Returns the number of rows changed.
     pub(crate) async fn retry(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
         let changes = format!(
-            "status = CASE WHEN status = 'dead' THEN 'waiting' ELSE status END, next_attempt_at = {}",
+            "status = CASE WHEN status = {Dead} THEN {Waiting} ELSE status END, next_attempt_at = {}",
             Db::CURRENT_TIME
         );
-        let waits = "status = 'dead' OR (status <> 'sent' AND next_attempt_at IS NOT NULL)";
+        let waits =
+            &format!("status = {Dead} OR (status <> {Sent} AND next_attempt_at IS NOT NULL)");
         let rows = format!(
             "{} AND resent_at IS NULL AND ({waits})",
             has_id(ids.iter().copied())
@@ -135,8 +139,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         // Without the lock, a running round could record a failure from the old destination.
         self.lock().await?;
         self.retry_resends(ids).await?;
-        let due = format!("status = 'waiting', next_attempt_at = {}", Db::CURRENT_TIME);
-        let failed = "status = 'dead' OR (status = 'waiting' AND next_attempt_at IS NOT NULL)";
+        let due = format!("status = {Waiting}, next_attempt_at = {}", Db::CURRENT_TIME);
+        let failed =
+            &format!("status = {Dead} OR (status = {Waiting} AND next_attempt_at IS NOT NULL)");
         self.update(
             &due,
             &format!(

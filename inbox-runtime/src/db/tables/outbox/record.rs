@@ -9,6 +9,7 @@ use crate::db::driver::dialect::{Dialect, has_id, id_list};
 use crate::db::driver::query::{Query, changed, run};
 use crate::db::driver::templates::SharedSql;
 use crate::db::values::failure_text::FailureText;
+use crate::db::values::status::OutboxStatus::Sent;
 
 /// The result of one attempt to send a message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,5 +181,5 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 /// Returns the condition for these rows, unless another relay has already sent them. `record_sent_unblocked` in
 /// the SQL files explains the COALESCE.
 pub(super) fn unsent(rows: Vec<i64>) -> String {
-    format!("{} AND COALESCE(status, '') <> 'sent'", has_id(rows))
+    format!("{} AND COALESCE(status, '') <> {Sent}", has_id(rows))
 }

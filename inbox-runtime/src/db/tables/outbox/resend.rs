@@ -1,12 +1,5 @@
 //! Sends sent messages again, after a broker or a receiver has lost them.
 //!
-//! ```text
-//!  sent ── resend ──► resending ── confirmed, or canceled ──► sent
-//!                       ▲   │ it failed permanently
-//!                 retry │   ▼
-//!                       dead
-//! ```
-//!
 //! - A resent row never gets a `blocked_key` or a `next_attempt_at`, so no new message or retry queues behind it.
 //! - It has no `sent_at` until it is confirmed again, so the purge keeps it. It then gets its first one back, because
 //!   repeated resends would otherwise keep it for longer than its receivers keep their claims.
@@ -23,6 +16,7 @@ use crate::db::driver::dialect::{Dialect, has_id, time_literal};
 use crate::db::driver::query::{Query, one_row};
 use crate::db::tables::erase::HAS_PAYLOAD;
 use crate::db::tables::filter::Filter;
+use crate::db::values::status::OutboxStatus::{Dead, Resending, Sent};
 
 /// The messages that a [resend](crate::admin::Outbox::resend) covers, and those that it cannot recover.
 ///
@@ -114,7 +108,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     pub(crate) async fn resend(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
         // MySQL assigns from left to right.
         let changes = format!(
-            "first_sent_at = COALESCE(first_sent_at, sent_at), sent_at = NULL, status = 'resending', resent_at = {}, \
+            "first_sent_at = COALESCE(first_sent_at, sent_at), sent_at = NULL, status = {Resending}, resent_at = {}, \
              attempts = 0, failure = NULL, unroutable_since = NULL",
             Db::CURRENT_TIME
         );
@@ -125,8 +119,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Continues the resends of the dead rows among `ids`, and returns their number.
     pub(super) async fn retry_resends(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
         let ids = has_id(ids.iter().copied());
-        let rows = format!("{ids} AND status = 'dead' AND resent_at IS NOT NULL");
-        self.update("status = 'resending'", &rows).await
+        let rows = format!("{ids} AND status = {Dead} AND resent_at IS NOT NULL");
+        self.update(&format!("status = {Resending}"), &rows).await
     }
 
     /// Ends the resends among `ids`, and returns their number. The rows stay for a later resend.
@@ -161,11 +155,11 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
                     failure,
                     is_unroutable,
                     ..
-                } => ("resending", failure, *is_unroutable),
-                PublishOutcome::Dead { failure, .. } => ("dead", failure, false),
+                } => (Resending, failure, *is_unroutable),
+                PublishOutcome::Dead { failure, .. } => (Dead, failure, false),
             };
             let update = Query::<Db>::new(format!(
-                "UPDATE {} SET status = '{status}', attempts = attempts + 1, failure = $1, \
+                "UPDATE {} SET status = {status}, attempts = attempts + 1, failure = $1, \
                  unroutable_since = CASE WHEN {is_unroutable} THEN COALESCE(unroutable_since, {}) END WHERE {rows}",
                 self.table,
                 Db::CURRENT_TIME,
@@ -179,7 +173,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
 fn mark_sent<Db: Dialect>() -> String {
     format!(
-        "status = 'sent', sent_at = first_sent_at, resent_at = {}",
+        "status = {Sent}, sent_at = first_sent_at, resent_at = {}",
         Db::CURRENT_TIME
     )
 }

@@ -3,6 +3,7 @@
 use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, Row, changed};
+use crate::db::values::status::OutboxStatus::{self, Waiting};
 
 /// The number of ordering keys that one statement reads. SQLite allows at most 500 SELECTs in a UNION.
 const KEYS_PER_QUERY: usize = 64;
@@ -38,21 +39,14 @@ pub enum OutboxState {
 }
 
 impl OutboxState {
-    /// Returns the condition and the ORDER BY clause for rows in this state, oldest first.
-    ///
-    /// The condition is a range so that only the status index has this order. A primary key scan would read all sent
-    /// rows first.
-    pub(super) fn oldest_first(self, and: &str) -> String {
-        let status = match self {
-            Self::Pending => "pending",
-            Self::Scheduled => "scheduled",
-            Self::Waiting => "waiting",
-            Self::Dead => "dead",
-            Self::Resending => "resending",
-        };
-        format!(
-            "status BETWEEN '{status}' AND '{status}s' AND status <> 'sent' {and} ORDER BY status, id"
-        )
+    pub(super) const fn status(self) -> OutboxStatus {
+        match self {
+            Self::Pending => OutboxStatus::Pending,
+            Self::Scheduled => OutboxStatus::Scheduled,
+            Self::Waiting => OutboxStatus::Waiting,
+            Self::Dead => OutboxStatus::Dead,
+            Self::Resending => OutboxStatus::Resending,
+        }
     }
 }
 
@@ -76,7 +70,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
         }
     }
 
-    /// Limits [`status`](Self::status) and [`take`](Self::take) to local messages, unless the relay has a publisher.
+    /// Limits [`poll`](Self::poll) and [`take`](Self::take) to local messages, unless the relay has a publisher.
     pub(crate) const fn for_relay(mut self, has_publisher: bool) -> Self {
         if !has_publisher {
             self.scope = "AND is_local = 1";
@@ -111,7 +105,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
         let table = self.table;
         let first = |key: &str| {
             format!(
-                "SELECT * FROM (SELECT id, CASE WHEN status = 'waiting' AND next_attempt_at IS NULL THEN 1 ELSE 0 END \
+                "SELECT * FROM (SELECT id, CASE WHEN status = {Waiting} AND next_attempt_at IS NULL THEN 1 ELSE 0 END \
                  AS is_next FROM {table} WHERE blocked_key = {key} ORDER BY id LIMIT 1) AS line"
             )
         };

@@ -11,12 +11,13 @@ use inbox_core::Envelope;
 use inbox_core::outbox::TENANT_ID;
 
 use super::plain;
-use super::rows::{OutboxRows, OutboxState};
-use super::status::OutboxPosition;
+use super::poll::OutboxPosition;
+use super::rows::OutboxRows;
 use crate::db::driver::dialect::{Dialect, age, as_micros, has_id, list};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::templates::Template;
 use crate::db::tables::position::Position;
+use crate::db::values::status::OutboxStatus::Resending;
 
 /// The maximum number of rows that one query reads.
 const ROWS: usize = 1024;
@@ -37,6 +38,17 @@ pub(crate) struct ResendPosition {
     pub(crate) skipped: Vec<String>,
 }
 
+/// The reason why a round has read a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OutboxKind {
+    /// No relay has tried to send it.
+    New,
+    /// It was scheduled or waiting, and its turn has come.
+    Due,
+    /// An operator has asked to send it again. This is its `resent_at` in microseconds.
+    Resent(i64),
+}
+
 /// A message that may be sent.
 #[derive(Debug)]
 pub(crate) struct OutboxMessage {
@@ -50,10 +62,7 @@ pub(crate) struct OutboxMessage {
     pub(crate) key: Option<String>,
     /// The message, or the reason why its row is malformed.
     pub(crate) envelope: Result<Envelope, String>,
-    /// Whether the row was `pending`, rather than scheduled or waiting.
-    pub(crate) is_new: bool,
-    /// The row's `resent_at` in microseconds, if an operator has asked to send it again.
-    pub(crate) resend: Option<i64>,
+    pub(crate) kind: OutboxKind,
     /// Whether the envelope has its payload. If not, the message must wait for a later round.
     pub(crate) is_loaded: bool,
     pub(crate) attempts: u32,
@@ -85,6 +94,14 @@ impl OutboxMessage {
         }
     }
 
+    pub(crate) const fn is_new(&self) -> bool {
+        matches!(self.kind, OutboxKind::New)
+    }
+
+    pub(crate) const fn is_resent(&self) -> bool {
+        matches!(self.kind, OutboxKind::Resent(_))
+    }
+
     /// Returns the envelope to publish, or `None` if its row is malformed.
     pub(crate) fn to_published(&self) -> Option<Envelope> {
         let mut envelope = self.envelope.as_ref().ok()?.clone();
@@ -92,13 +109,16 @@ impl OutboxMessage {
             &self.destination,
             self.tenant.as_deref(),
             &envelope,
-            self.resend,
+            match self.kind {
+                OutboxKind::Resent(resend) => Some(resend),
+                OutboxKind::New | OutboxKind::Due => None,
+            },
         );
         Some(envelope)
     }
 
     /// Reads a row of one of the `take_` statements.
-    fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+    fn read<Db: Dialect>(row: &Row<Db>, kind: OutboxKind) -> sqlx::Result<Self> {
         let (mut key, payload) = (row.optional_text(2)?, row.bytes(4)?);
         let envelope = if let Some(document) = row.optional_text(3)? {
             Envelope::from_document(&document, payload).map_err(|error| error.to_string())
@@ -118,8 +138,7 @@ impl OutboxMessage {
             caused_by: row.optional_text(12)?,
             key,
             envelope,
-            is_new: false,
-            resend: None,
+            kind,
             is_loaded: true,
             attempts: row.integer(5)?,
             unroutable_for: Duration::from_micros(row.integer(6)?),
@@ -186,14 +205,13 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     async fn take_pending(&mut self, from: i64, round: &mut Round) -> sqlx::Result<()> {
         let select = Query::<Db>::new(fill(&Db::sql(self.statements).take_pending, "", self.scope));
-        let messages = self.read(select.integer(from), round).await?;
+        let messages = self
+            .read(select.integer(from), OutboxKind::New, round)
+            .await?;
         round.has_more_new = messages.len() == ROWS;
         for message in messages {
             if message.is_ready {
-                round.messages.push(OutboxMessage {
-                    is_new: true,
-                    ..message
-                });
+                round.messages.push(message);
             } else {
                 round.blocked.push(message.row);
                 round.queues.extend(message.key);
@@ -213,7 +231,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let except = format!("{} {}", self.scope, except(skipped));
         let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except));
         let due = skipped.iter().map(String::as_str).fold(due, Query::text);
-        for message in self.read(due.uncached(), round).await? {
+        for message in self.read(due.uncached(), OutboxKind::Due, round).await? {
             if message.is_queued {
                 queued.insert(message.row);
                 round.queues.extend(message.key);
@@ -229,7 +247,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         };
         let mut blocked = HashSet::new();
         for row in self.queues(&keys, select).await? {
-            let message = OutboxMessage::read(&row)?;
+            let message = OutboxMessage::read(&row, OutboxKind::Due)?;
             if !message.is_ready || blocked.contains(&message.key) {
                 blocked.insert(message.key);
             } else {
@@ -252,15 +270,13 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             as_micros::<Db>("created_at"),
             as_micros::<Db>("resent_at"),
             self.table,
-            OutboxState::Resending.oldest_first(&start),
+            Resending.oldest_first(&start),
         ));
         let skipped = from.skipped.iter().map(String::as_str);
         let select = skipped.fold(select, Query::text).uncached();
         for row in select.all(self.conn).await? {
-            round.messages.push(OutboxMessage {
-                resend: row.optional_integer("resent_at_micros")?,
-                ..OutboxMessage::read(&row)?
-            });
+            let kind = OutboxKind::Resent(row.integer("resent_at_micros")?);
+            round.messages.push(OutboxMessage::read(&row, kind)?);
         }
         Ok(())
     }
@@ -268,11 +284,14 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     async fn read(
         &mut self,
         select: Query<'_, Db>,
+        kind: OutboxKind,
         round: &mut Round,
     ) -> sqlx::Result<Vec<OutboxMessage>> {
         let rows = select.all(self.conn).await?;
         round.is_full |= rows.len() == ROWS;
-        rows.iter().map(OutboxMessage::read).collect()
+        rows.iter()
+            .map(|row| OutboxMessage::read(row, kind))
+            .collect()
     }
 
     /// Loads the large payloads, as far as the memory budget allows.

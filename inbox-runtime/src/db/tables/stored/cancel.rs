@@ -4,13 +4,15 @@
 
 use super::kind::RowKind;
 use super::rows::StoredRows;
-use super::waiting::{IS_WAITING, StoredMessage};
+use super::waiting::StoredMessage;
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::values::content::Received;
 use crate::db::values::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry};
 use crate::db::values::failure_text::FailureText;
+use crate::db::values::status::IS_WAITING;
+use crate::db::values::status::MessageStatus::Dead;
 use crate::db::values::unidentified::Unidentified;
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
@@ -53,7 +55,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if message.kind.unidentified().is_some() {
             run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
         } else {
-            let dead = format!("status = 'dead', not_before = NULL, next_attempt_at = {now}");
+            let dead = format!("status = {Dead}, not_before = NULL, next_attempt_at = {now}");
             self.update(&dead, &format!("id = {id}")).await?;
         }
         self.reorder(consumer, key.as_deref().as_slice()).await?;

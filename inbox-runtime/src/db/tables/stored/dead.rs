@@ -13,6 +13,8 @@ use crate::db::tables::dead_letters::{DeadLetterRows, IS_OPEN_LETTER};
 use crate::db::tables::filter::Filter;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::row_id::WaitingId;
+use crate::db::values::status::MessageStatus::{Dead, Done, Stopped, Waiting};
+use crate::db::values::status::{IS_NOT_OVER, MessageStatus};
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
 
 /// An ordering key whose messages wait behind a dead letter.
@@ -53,7 +55,7 @@ impl BlockedKey {
 
 struct Locked {
     id: i64,
-    status: String,
+    status: MessageStatus,
     ordering_key: Option<String>,
 }
 
@@ -65,7 +67,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let select = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
             format!(
                 "SELECT id, consumer_name, message_id, ordering_key FROM {} \
-                 WHERE status = 'stopped'{matches}{period} AND id > {after} ORDER BY id LIMIT {limit}",
+                 WHERE status = {Stopped}{matches}{period} AND id > {after} ORDER BY id LIMIT {limit}",
                 self.table
             )
         });
@@ -98,8 +100,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let Some(row) = self.lock_row(key).await? else {
             return Ok(false);
         };
-        let head = format!("id = {} AND status = 'stopped'", blocked.head);
-        let is_skipped = self.update("status = 'dead'", &head).await? > 0;
+        let head = format!("id = {} AND status = {Stopped}", blocked.head);
+        let is_skipped = self.update(&format!("status = {Dead}"), &head).await? > 0;
         self.reorder(&blocked.consumer, row.ordering_key.as_deref().as_slice())
             .await?;
         Ok(is_skipped)
@@ -117,7 +119,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
         let dequeued = match self.lock_row(key).await? {
             None => None,
-            Some(row) if matches!(&*row.status, "done" | "dead" | "stopped") => {
+            Some(row) if matches!(row.status, Done | Dead | Stopped) => {
                 row.ordering_key.map(|key| (row.id, key))
             }
             Some(_) => return Ok(false),
@@ -140,7 +142,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .map_err(Db::explain_sequence_error)?
             > 0;
         if let Some((id, ordering_key)) = dequeued {
-            self.update("status = 'waiting'", &format!("id = {id}"))
+            self.update(&format!("status = {Waiting}"), &format!("id = {id}"))
                 .await?;
             self.reorder(key.consumer, &[&ordering_key]).await?;
         }
@@ -150,14 +152,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// Locks a message's row, and returns `true` if it shows that the message was processed.
     pub(crate) async fn is_done(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         let row = self.lock_row(key).await?;
-        Ok(row.is_some_and(|row| row.status == "done"))
+        Ok(row.is_some_and(|row| row.status == Done))
     }
 
     /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key. The row of a rerun
     /// becomes done again instead.
     pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         if let Some(row) = self.lock_row(key).await?
-            && matches!(&*row.status, "dead" | "stopped")
+            && matches!(row.status, Dead | Stopped)
             && self.open_letter(key).await?.is_none()
         {
             if !self.restore_done(row.id, key).await? {
@@ -182,7 +184,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         };
         Ok(Some(Locked {
             id: row.integer("id")?,
-            status: row.text("status")?,
+            status: MessageStatus::read(&row)?,
             ordering_key: row.optional_text("ordering_key")?,
         }))
     }
@@ -205,10 +207,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     async fn count_waiting(&mut self, consumer: &str, ordering_key: &str) -> sqlx::Result<u64> {
-        // SQLite uses a partial index only if the query repeats its exact condition.
         let select = Query::<Db>::new(format!(
             "SELECT count(*) FROM (SELECT 1 FROM {} WHERE consumer_name = $1 AND ordering_key = $2 \
-             AND status >= 'pending' AND status = 'waiting' LIMIT {}) AS behind",
+             AND {IS_NOT_OVER} AND status = {Waiting} LIMIT {}) AS behind",
             self.table,
             BlockedKey::MAX_WAITING
         ));

@@ -17,10 +17,12 @@ use crate::db::driver::query::{Query, Row, run};
 use crate::db::tables::position::Position;
 use crate::db::values::content::Received;
 use crate::db::values::failure_text::FailureText;
+use crate::db::values::status::MessageStatus::{self, Pending, Processing};
 
-/// The assignments that clear a lease.
-const RELEASED: &str =
-    "status = 'pending', claimed_at = NULL, claimed_by = NULL, claim_token = NULL";
+/// Returns the assignments that clear a lease.
+pub(super) fn released() -> String {
+    format!("status = {Pending}, claimed_at = NULL, claimed_by = NULL, claim_token = NULL")
+}
 
 /// Returns the assignment that restores a leased row's original position among the due rows.
 ///
@@ -85,19 +87,6 @@ impl fmt::Display for Nonce {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:012x}-", self.0)
     }
-}
-
-/// How a stored message ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FinalStatus {
-    /// It was processed.
-    Done,
-    /// It is a dead letter.
-    Dead,
-    /// It is a dead letter, and blocks its ordering key.
-    ///
-    /// It is stored as `stopped`, because the status of a head must sort from `pending` up to `waiting`.
-    Blocking,
 }
 
 /// A message leased to one process.
@@ -182,21 +171,16 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         Ok(!self.ids(&held).await?.is_empty())
     }
 
-    /// Sets the final status of leased messages.
+    /// Sets leased messages to `Done`, `Dead` or `Stopped`.
     pub(crate) async fn end(
         &mut self,
         leases: &[Lease],
-        final_status: FinalStatus,
+        status: MessageStatus,
     ) -> sqlx::Result<bool> {
-        let status = match final_status {
-            FinalStatus::Done => "done",
-            FinalStatus::Dead => "dead",
-            FinalStatus::Blocking => "stopped",
-        };
         let template = &Db::sql(self.statements).end_lease;
         let updates = Vec::from_iter(leases.iter().map(|lease| {
             template.fill(&[
-                ("status", status),
+                ("status", status.as_str()),
                 ("id", &lease.row.to_string()),
                 ("token", &lease.to_string()),
             ])
@@ -244,13 +228,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         delay: Option<Duration>,
         error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
+        let released = released();
         let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
             Some(due) => format!(
-                "{RELEASED}, is_retry = 1, stored_at = {0}, delayed_since = COALESCE(delayed_since, {0}), \
+                "{released}, is_retry = 1, stored_at = {0}, delayed_since = COALESCE(delayed_since, {0}), \
                  next_attempt_at = {due}",
                 Db::CURRENT_TIME
             ),
-            None => format!("{RELEASED}, {}", old_place::<Db>()),
+            None => format!("{released}, {}", old_place::<Db>()),
         };
         let unlocked = self.unlocked(&are_held(leases)).await?;
         let Some(error) = error else {
@@ -292,13 +277,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
         }
         let stale = format!(
-            "status = 'processing' AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {BATCH_SIZE} {}",
+            "status = {Processing} AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {BATCH_SIZE} {}",
             is_expired::<Db>(),
             Db::SKIP_LOCKED,
         );
         let stale = has_id(self.ids(&stale).await?);
         let changes = format!(
-            "{RELEASED}, lost_leases = lost_leases + 1, {}",
+            "{}, lost_leases = lost_leases + 1, {}",
+            released(),
             old_place::<Db>()
         );
         self.update(&changes, &stale).await

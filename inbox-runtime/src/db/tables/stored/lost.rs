@@ -2,6 +2,7 @@
 //!
 //! The watermark does not stop a row or a dead letter, because the purge keeps their claims. A loss does not.
 
+use super::lease::released;
 use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::time_literal;
@@ -9,6 +10,8 @@ use crate::db::driver::query::Query;
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::values::dead_letter::DeadLetterReason::{Collision, HandlerCommitted, Late};
 use crate::db::values::periods::Periods;
+use crate::db::values::status::IS_OPEN;
+use crate::db::values::status::MessageStatus::Processing;
 
 const LOST: &str = "the message may be a duplicate whose claim was in a lost partition; check the data, then discard \
     it or force a replay";
@@ -41,7 +44,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
         self.lock_order(consumer).await?;
         let select = Query::<Db>::new(format!(
-            "SELECT id FROM {} WHERE {is_affected} AND status IN ('waiting', 'pending', 'processing') \
+            "SELECT id FROM {} WHERE {is_affected} AND {IS_OPEN} \
              ORDER BY id LIMIT {BATCH_SIZE} {}",
             self.table,
             Db::FOR_UPDATE,
@@ -50,9 +53,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         for row in &rows {
             let id: i64 = row.integer(0)?;
             // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
-            let revoked =
-                "status = 'pending', claimed_at = NULL, claimed_by = NULL, claim_token = NULL";
-            self.update(revoked, &format!("id = {id} AND status = 'processing'"))
+            self.update(&released(), &format!("id = {id} AND status = {Processing}"))
                 .await?;
             let message = self
                 .read_waiting(id)

@@ -1,10 +1,6 @@
 //! Messages that wait in the database: stored on receipt, parked for their next attempt, or to be replayed.
 //!
-//! ```text
-//!  receipt ─► waiting ── order ─► pending ── lease ─► processing ─► done, dead or stopped
-//!     │                            ▲   ▲                  │
-//!     └─ no ordering key; park ────┘   └─ release, reap ──┘
-//! ```
+//! `kind.rs` says what a row can hold, and `values/status.rs` which statuses it can have.
 
 #[cfg(feature = "admin")]
 mod cancel;
@@ -40,11 +36,10 @@ mod waiting;
 #[cfg(feature = "admin")]
 pub use dead::BlockedKey;
 pub(crate) use kind::RowKind;
-pub(crate) use lease::{FinalStatus, FinishedHead, Lease, LeaseTerms, LeasedMessage};
+pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
 pub(crate) use park::WaitingMessage;
-pub(in crate::db) use poll::IS_CLAIMED;
 #[cfg(feature = "admin")]
 pub use reassign::{ReassignReport, Reassignment};
 pub(crate) use receipt::{StoreOutcome, StoredCopy};

@@ -21,9 +21,8 @@ use crate::db::driver::dialect::has_id;
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::Query;
 use crate::db::tables::position::Position;
-
-/// The condition that a row no longer blocks its ordering key.
-const IS_OVER: &str = "status IN ('done', 'dead')";
+use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
+use crate::db::values::status::{IS_NOT_OVER, IS_OVER, MessageStatus};
 
 /// Returns the name of the lock for adding to and advancing a consumer's ordering keys.
 pub(in crate::db) fn order_lock(consumer: &str) -> String {
@@ -31,11 +30,11 @@ pub(in crate::db) fn order_lock(consumer: &str) -> String {
 }
 
 /// Selects the id and status of a key's head, or else of its oldest waiting row. This is a single index lookup, because
-/// the statuses sort as dead, done, pending, processing, stopped, waiting. PostgreSQL's `advance` repeats it.
+/// of the order of the [statuses](MessageStatus). PostgreSQL's `advance` repeats it.
 pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> String {
     format!(
         "SELECT id, status FROM {table} WHERE consumer_name = {consumer} AND ordering_key = {key} \
-         AND status >= 'pending' ORDER BY status, id LIMIT 1"
+         AND {IS_NOT_OVER} ORDER BY status, id LIMIT 1"
     )
 }
 
@@ -69,7 +68,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .unwrap_or_default();
         // The clock may have been set back while the row waited.
         let changes = format!(
-            "status = 'pending', next_attempt_at = CASE WHEN stored_at > {now} THEN COALESCE(not_before, {now}) \
+            "status = {Pending}, next_attempt_at = CASE WHEN stored_at > {now} THEN COALESCE(not_before, {now}) \
              {or_next} ELSE next_attempt_at END"
         );
         Ok(count == 0 || self.update_unlocked(&changes, &has_id(heads)).await? == count)
@@ -98,10 +97,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
         for key in BTreeSet::from_iter(keys.iter().copied()) {
             let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
             if let Some(first) = first.id(consumer).id(key).optional(self.conn).await?
-                && first.text(1)? == "pending"
+                && MessageStatus::read(&first)? == Pending
             {
-                let head = format!("{} AND status = 'pending'", has_id([first.integer(0)?]));
-                self.update("status = 'waiting'", &head).await?;
+                let head = format!("{} AND status = {Pending}", has_id([first.integer(0)?]));
+                self.update(&format!("status = {Waiting}"), &head).await?;
             }
         }
         if !self.advance(consumer, keys, Position::START).await? {
@@ -131,7 +130,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if self.advance(consumer, &keys, reached).await? {
             let now = Db::CURRENT_TIME;
             let cleared =
-                format!("claimed_at = NULL, done_at = CASE WHEN status = 'done' THEN {now} END");
+                format!("claimed_at = NULL, done_at = CASE WHEN status = {Done} THEN {now} END");
             self.update(&cleared, &ended).await?;
         }
         Ok(())

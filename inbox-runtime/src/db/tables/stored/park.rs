@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;
-use crate::db::tables::claim::{BY_KEY, ClaimKey, IS_OPEN};
+use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::values::content::Content;
 use crate::db::values::failure_text::FailureText;
+use crate::db::values::status::IS_OPEN;
 
 /// A message to store or park.
 #[derive(Debug, Clone, Copy)]

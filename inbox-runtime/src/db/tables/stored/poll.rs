@@ -12,10 +12,8 @@ use crate::db::driver::time::from_micros;
 use crate::db::tables::position::{Position, due_time};
 use crate::db::tables::standbys::{RecordedStandbys, Standbys};
 use crate::db::values::owner::Owner;
-
-/// The condition for leases and reminders. MySQL's index begins with the status.
-pub(in crate::db) const IS_CLAIMED: &str =
-    "status IN ('processing', 'done', 'dead') AND claimed_at IS NOT NULL";
+use crate::db::values::status::IS_CLAIMED;
+use crate::db::values::status::MessageStatus::Pending;
 
 /// The result of polling the messages table.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +57,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             );
             let first_and_next = list([0, 1], |is_retry| {
                 let pending = format!(
-                    "FROM {table} WHERE status = 'pending' AND consumer_name = {name} AND is_retry = {is_retry}"
+                    "FROM {table} WHERE status = {Pending} AND consumer_name = {name} AND is_retry = {is_retry}"
                 );
                 format!(
                     "(SELECT {due_time} {pending} AND {is_due} AND {since} AND {is_subscribed} \

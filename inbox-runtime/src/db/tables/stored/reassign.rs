@@ -5,11 +5,12 @@ use std::fmt;
 use super::kind::RowKind;
 use super::message::StoredKey;
 use super::rows::StoredRows;
-use super::waiting::IS_WAITING;
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::claim::{self, ClaimKey};
 use crate::db::values::row_id::WaitingId;
+use crate::db::values::status::IS_WAITING;
+use crate::db::values::status::MessageStatus::Pending;
 use crate::db::values::unidentified::Origin;
 
 /// The number of rows per transaction. Each takes a few statements.
@@ -253,7 +254,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         }
         // An id, a creation time and a key are valid only under their consumer's rules.
         let update = Origin::parked().query::<Db>(format!(
-            "UPDATE {} SET origin = $1, origin_id = $2, consumer_name = $3, message_id = NULL, status = 'pending', \
+            "UPDATE {} SET origin = $1, origin_id = $2, consumer_name = $3, message_id = NULL, status = {Pending}, \
              ordering_key = NULL, created_at = NULL, lost_leases = 0, \
              delayed_since = COALESCE(received_at, delayed_since, stored_at) WHERE id = $4",
             self.table

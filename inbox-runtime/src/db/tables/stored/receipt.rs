@@ -10,6 +10,7 @@ use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::tables::claim::{ClaimKey, ExistingClaim, watermark};
 use crate::db::tables::position::Position;
+use crate::db::values::status::MessageStatus::{self, Dead, Done};
 
 /// The result of storing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,12 +80,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
         // Not cached, because a plan made for empty tables would become slow as they grow.
         for row in select.uncached().all(self.conn).await? {
-            match row.optional_text(1)? {
-                None => _ = claims.insert(row.text(0)?, row.optional_bytes(2)?),
-                Some(status) => rows
-                    .entry(row.text(0)?)
+            let (id, payload) = (row.text(0)?, row.optional_bytes(2)?);
+            // A claim has no status, and only the hash of its payload.
+            match row.optional_bytes(1)? {
+                None => _ = claims.insert(id, payload),
+                Some(_) => rows
+                    .entry(id)
                     .or_default()
-                    .push((status, row.optional_bytes(2)?)),
+                    .push((MessageStatus::read(&row)?, payload)),
             }
         }
         let keys = Vec::from_iter(batch.iter().map(|one| one.message.key));
@@ -103,10 +106,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
                     .differs_from(hash.as_deref()),
             });
             let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|copies| StoredCopy {
-                is_dead: copies.iter().any(|(status, _)| status == "dead"),
+                is_dead: copies.iter().any(|(status, _)| *status == Dead),
                 has_other_payload: copies.iter().all(|(status, payload)| {
                     let may_be_erased =
-                        status == "done" && payload.as_ref().is_some_and(Vec::is_empty);
+                        *status == Done && payload.as_ref().is_some_and(Vec::is_empty);
                     !may_be_erased && payload.as_deref() != Some(&content.original.payload[..])
                 }),
             }));

@@ -11,6 +11,7 @@ use crate::db::driver::query::Query;
 use crate::db::tables::erase::HAS_PAYLOAD;
 use crate::db::tables::filter::Filter;
 use crate::db::values::failure_text::FailureText;
+use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
 
 /// The id, the operator and the reason of a replay of stored messages. None of them may be blank.
 ///
@@ -185,14 +186,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
             self.lock_order(consumer).await?;
         }
         let changes = format!(
-            "status = CASE WHEN ordering_key IS NULL THEN 'pending' ELSE 'waiting' END, \
+            "status = CASE WHEN ordering_key IS NULL THEN {Pending} ELSE {Waiting} END, \
              received_at = COALESCE(received_at, stored_at), \
              stored_at = {now}, next_attempt_at = {now}, claimed_at = NULL, done_at = NULL, lost_leases = 0, \
              delayed_since = NULL, last_error = NULL, is_retry = 1, rerun = $1",
             now = Db::CURRENT_TIME
         );
         let done = format!(
-            "{} AND status = 'done' AND {HAS_PAYLOAD}",
+            "{} AND status = {Done} AND {HAS_PAYLOAD}",
             has_id(batch.iter().map(|row| row.id))
         );
         let rerun = format!("replay:{replay_id}");

@@ -6,6 +6,7 @@ use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
+use crate::db::values::status::MessageStatus::Done;
 
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Gives a dead letter and the row that it has just queued the name of their rerun.
@@ -41,7 +42,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         {
             return Ok(false);
         }
-        let done = format!("status = 'done', done_at = {}", Db::CURRENT_TIME);
+        let done = format!("status = {Done}, done_at = {}", Db::CURRENT_TIME);
         self.update(&done, &format!("id = {id}"))
             .await
             .and(Ok(true))

@@ -7,6 +7,7 @@ use crate::db::database::{Backend, Storing};
 use crate::db::driver::dialect::{Dialect, id_list, list, time_literal};
 use crate::db::driver::query::Query;
 use crate::db::driver::templates::RowwiseSql;
+use crate::db::values::status::MessageStatus::{Pending, Waiting};
 
 /// Inserts messages with a list of values for each.
 pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
@@ -46,7 +47,7 @@ fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) ->
     let parameters = ("parameters", &*parameters);
     let status = (
         "status",
-        received.ordering_key.map_or("pending", |_| "waiting"),
+        received.ordering_key.map_or(Pending, |_| Waiting).as_str(),
     );
     match received.due() {
         None => sql.store_row.fill(&[parameters, status]),

@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 use super::rows::StoredRows;
 use crate::db::driver::dialect::{Dialect, list};
 use crate::db::driver::query::Query;
+use crate::db::values::status::IS_NOT_OVER;
+use crate::db::values::status::MessageStatus::{Pending, Processing, Waiting};
 
 /// The number of a consumer's delayed and scheduled messages to search, from each end of the index.
 const SAMPLE: u32 = 1_000;
@@ -35,7 +37,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<Vec<Stalled>> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let ago = |time: Duration| Db::now_plus(&format!("(-{})", time.as_micros()));
-        let pending = format!("FROM {table} WHERE status = 'pending' AND consumer_name");
+        let pending = format!("FROM {table} WHERE status = {Pending} AND consumer_name");
         let samples = [(0, "ASC"), (0, "DESC"), (1, "ASC"), (1, "DESC")].map(|(is_retry, order)| {
             format!(
                 "SELECT * FROM (SELECT id, ordering_key, not_before, next_attempt_at, \
@@ -54,11 +56,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let select = format!(
             "WITH sampled AS ({samples}), heads AS (SELECT id, \
               (SELECT CASE WHEN {is_unscheduled} THEN stored_at END FROM {table} WHERE consumer_name = $1 \
-               AND ordering_key = sampled.ordering_key AND status >= 'pending' AND status = 'waiting' \
+               AND ordering_key = sampled.ordering_key AND {IS_NOT_OVER} AND status = {Waiting} \
                ORDER BY id LIMIT 1) AS since FROM sampled WHERE next_attempt_at > {delay_ahead}) \
              SELECT COALESCE({overdue}) AS overdue_id, COALESCE( \
               (SELECT id FROM {table} WHERE consumer_name = $1 AND done_at > {lag_ago} ORDER BY done_at LIMIT 1), \
-              (SELECT id FROM {table} WHERE consumer_name = $1 AND status = 'processing' AND claimed_at > {lag_ago} \
+              (SELECT id FROM {table} WHERE consumer_name = $1 AND status = {Processing} AND claimed_at > {lag_ago} \
                ORDER BY claimed_at LIMIT 1)) AS recent_id, \
              (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_id, \
              (SELECT min(id) FROM heads WHERE since IS NOT NULL) AS blocking_id, \

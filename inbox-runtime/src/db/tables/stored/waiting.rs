@@ -15,10 +15,9 @@ use crate::db::tables::filter::Filter;
 use crate::db::tables::steps::StepRows;
 use crate::db::values::content::Received;
 use crate::db::values::row_id::WaitingId;
+use crate::db::values::status::MessageStatus::{Pending, Waiting};
+use crate::db::values::status::{IS_NOT_OVER, IS_WAITING};
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
-
-/// The condition for a message that is neither leased nor finished.
-pub(super) const IS_WAITING: &str = "status IN ('pending', 'waiting')";
 
 /// A message that is due, or is waiting for a retry, a scheduled time or an earlier message.
 ///
@@ -83,7 +82,7 @@ impl WaitingState {
     /// Returns the SQL expression whose value [`parse`](Self::parse) reads.
     pub(in crate::db) fn expression<Db: Dialect>() -> String {
         format!(
-            "CASE WHEN status = 'waiting' THEN 'blocked' WHEN next_attempt_at <= {now} THEN 'due' \
+            "CASE WHEN status = {Waiting} THEN 'blocked' WHEN next_attempt_at <= {now} THEN 'due' \
              WHEN not_before > {now} THEN 'scheduled' ELSE 'delayed' END",
             now = Db::CURRENT_TIME,
         )
@@ -144,7 +143,7 @@ fn query<Db: Dialect>(filter: &Filter, sql: impl FnOnce(&str) -> String) -> Quer
 /// Returns the condition that a row's delay may be ended. Only a filter for one row overrides `not_before`.
 fn is_delayed<Db: Dialect>(filter: &Filter) -> String {
     let now = Db::CURRENT_TIME;
-    let is_delayed = format!("status = 'pending' AND next_attempt_at > {now}");
+    let is_delayed = format!("status = {Pending} AND next_attempt_at > {now}");
     match filter.id {
         Some(_) => is_delayed,
         None => format!("{is_delayed} AND (not_before IS NULL OR not_before <= {now})"),
@@ -184,9 +183,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         );
         // Each query repeats the condition and the order of an index.
         for (status, order) in [
-            ("status = 'pending'", "is_retry, next_attempt_at"),
+            (&format!("status = {Pending}"), "is_retry, next_attempt_at"),
             (
-                "ordering_key IS NOT NULL AND status >= 'pending' AND status = 'waiting'",
+                &format!("ordering_key IS NOT NULL AND {IS_NOT_OVER} AND status = {Waiting}"),
                 "ordering_key, status",
             ),
         ] {

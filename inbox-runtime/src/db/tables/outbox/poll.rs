@@ -1,12 +1,15 @@
-//! Queries for the outbox's status. They have no parameters, so they need no transaction, even behind a pooler.
+//! Polls and counts the outbox. These queries have no parameters, so they need no transaction, even behind a pooler.
 
 use std::time::Duration;
 
-use super::rows::{OutboxRows, OutboxState, is_due};
+use super::rows::{OutboxRows, is_due};
 use crate::db::database::Storage;
 use crate::db::driver::dialect::{Dialect, age, count_up_to};
 use crate::db::driver::query::{all_rows, one_row};
 use crate::db::tables::position::{Position, due_time};
+use crate::db::values::status::OutboxStatus::{
+    self, Dead, Pending, Resending, Scheduled, Sent, Waiting,
+};
 
 /// Where a relay's scans start. The default is the beginning.
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,7 +22,7 @@ pub(crate) struct OutboxPosition {
 
 /// Whether there is work for a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct OutboxStatus {
+pub(crate) struct OutboxPoll {
     /// The id of the first new message.
     pub(crate) first_pending: Option<i64>,
     /// The position of the first scheduled or failed message that is due.
@@ -83,12 +86,12 @@ impl<Db: Storage> OutboxRows<'_, Db> {
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Checks for work without taking locks.
-    pub(crate) async fn status(&mut self, from: OutboxPosition) -> sqlx::Result<OutboxStatus> {
+    pub(crate) async fn poll(&mut self, from: OutboxPosition) -> sqlx::Result<OutboxPoll> {
         let scope = self.scope;
         let pending = match from.pending {
-            0 => OutboxState::Pending.oldest_first(scope),
+            0 => Pending.oldest_first(scope),
             id => format!(
-                "(status, id) >= ('pending', {id}) AND status <= 'pending' AND status <> 'sent' {scope} \
+                "(status, id) >= ({Pending}, {id}) AND status <= {Pending} AND status <> {Sent} {scope} \
                  ORDER BY status, id"
             ),
         };
@@ -99,14 +102,14 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
              (SELECT id FROM {table} WHERE {resending} LIMIT 1) AS first_resent, \
              (SELECT max(id) FROM {table}) AS last_id, {now} AS now_micros",
             table = self.table,
-            resending = OutboxState::Resending.oldest_first(""),
+            resending = Resending.oldest_first(""),
             due_time = due_time::<Db>(),
             is_due = is_due::<Db>(),
             since = from.due.since::<Db>(),
             now = Db::epoch_microseconds(Db::CURRENT_TIME),
         );
         let row = one_row::<Db>(self.conn, select).await?;
-        Ok(OutboxStatus {
+        Ok(OutboxPoll {
             first_pending: row.optional_integer("first_pending")?,
             first_due: row.optional_integer("first_due")?.map(Position::at),
             has_resends: row.optional_integer("first_resent")?.is_some(),
@@ -117,16 +120,22 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     /// Counts the unsent messages.
     pub(crate) async fn size(&mut self) -> sqlx::Result<OutboxSize> {
-        use OutboxState::{Dead, Pending, Resending, Scheduled, Waiting};
-        let rows = |state: OutboxState| format!("{} WHERE {}", self.table, state.oldest_first(""));
+        let rows =
+            |status: OutboxStatus| format!("{} WHERE {}", self.table, status.oldest_first(""));
         let [pending, scheduled, waiting, dead, resending] =
             [Pending, Scheduled, Waiting, Dead, Resending]
-                .map(|state| count_up_to(OutboxSize::MAX_COUNT, &rows(state)));
+                .map(|status| count_up_to(OutboxSize::MAX_COUNT, &rows(status)));
         // A large resend takes long, which is no lag while the broker confirms its messages.
         let since =
             "CASE WHEN resent_at IS NULL THEN created_at WHEN attempts > 0 THEN resent_at END";
-        let [pending_age, waiting_age, resending_age] = [Pending, Waiting, Resending]
-            .map(|state| format!("(SELECT {} FROM {} LIMIT 1)", age::<Db>(since), rows(state)));
+        let [pending_age, waiting_age, resending_age] =
+            [Pending, Waiting, Resending].map(|status| {
+                format!(
+                    "(SELECT {} FROM {} LIMIT 1)",
+                    age::<Db>(since),
+                    rows(status)
+                )
+            });
         let due_age = format!(
             "(SELECT {} FROM {} WHERE {} ORDER BY next_attempt_at LIMIT 1)",
             age::<Db>("next_attempt_at"),
