@@ -18,17 +18,14 @@ use inbox_core::{Envelope, MessageId};
 
 use super::dispatcher::Dispatcher;
 use super::job::{Job, Status};
-use crate::db::{DeadLetterReason, FailureText, InboxDatabase, Session};
+use crate::db::{ClaimKey, DeadLetterReason, FailureText, InboxDatabase, Session};
 use crate::log_limit::log_limited;
 use crate::observe::Event;
 use crate::process::{
-    Action, Blocked, Cause, Connection, Finished, Group, Invalid, MayStart, NoLookahead, Options,
-    Outcome, Recorder, Recovery, Registered, Retry, process,
+    Action, Blocked, Cause, Connection, Failure, Finished, Group, Invalid, MayStart, NoLookahead,
+    Options, Outcome, Recorder, Recovery, Registered, Retry, SavedResponse, process, statement,
 };
 use crate::routing::Route;
-
-/// The status for a handler that returns no response.
-const NO_CONTENT: u16 = 204;
 
 const TOO_OLD: &str = "the request is too old to be checked for duplicates";
 
@@ -40,7 +37,7 @@ pub(super) async fn run<Db: InboxDatabase>(
     id: &MessageId,
     may_start: MayStart<'_>,
 ) -> Outcome {
-    let mut response = Response::new(NO_CONTENT);
+    let (saved, key) = (SavedResponse::default(), handler.key(id, job.created_at()));
     let mut refusal = Refusal(Reply::Failed);
     let mut message = job.message();
     message.options = Options {
@@ -48,19 +45,44 @@ pub(super) async fn run<Db: InboxDatabase>(
         // The client should learn immediately that a copy is in flight. A single writer's lock does not indicate that.
         has_short_claim_timeout: Db::MAX_CONCURRENCY != Some(1),
         fails_on_collision: true,
-        response: Some(&mut response),
+        response: Some(&saved),
     };
     let group = Group::new(handler, once((message, id)), false, None, may_start);
     let outcome = process(conn, group, &mut NoLookahead, &mut refusal).await[0];
-    let (reply, outcome) = match outcome {
-        Ok(Finished::Processed | Finished::Duplicate) => (Reply::Response(response), outcome),
+    let response = match outcome {
+        Ok(Finished::Processed) => saved.into_inner(),
+        Ok(Finished::Duplicate) => load_response(conn, key).await,
         // The handler ran its own COMMIT and was dead-lettered, so its work may be incomplete.
-        Ok(_) => (Reply::Failed, Err(Retry::REFUSED)),
-        Err(Retry::REFUSED) => (refusal.0, outcome),
-        Err(_) => return outcome,
+        Ok(_) => Err(Retry::REFUSED),
+        Err(retry) => Err(retry),
+    };
+    let (reply, outcome) = match response {
+        Ok(response) => (Reply::Response(response), outcome),
+        Err(Retry::REFUSED) => (refusal.0, Err(Retry::REFUSED)),
+        Err(retry) => return Err(retry),
     };
     job.reply = Some(Box::new(reply));
     outcome
+}
+
+/// Reads the original response for a duplicate.
+async fn load_response<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    key: ClaimKey<'_>,
+) -> Result<Response, Retry> {
+    let mut session = conn.session().await?;
+    let stored = statement("reading the stored response", session.response(key)).await?;
+    conn.keep(session);
+    stored.ok_or_else(|| {
+        log_limited!(
+            error,
+            (),
+            consumer = key.consumer,
+            message_id = key.message_id.id(),
+            "the claim has no stored response; either another source made it, or its handler ran its own COMMIT"
+        );
+        Retry::REFUSED
+    })
 }
 
 /// Makes a request for another method or URL differ like one with another payload.
@@ -89,12 +111,21 @@ impl<Db: InboxDatabase> Recovery<Db> for Refusal {
         conn: &mut Connection<'_, Db>,
         group: &mut Group<'_, Db>,
         action: Action,
-        failure: &FailureText,
+        failure: &Failure,
     ) -> Outcome {
+        let text = &failure.text;
+        let action = match action {
+            // The client would conclude from a rejection that nothing was written.
+            Action::DeadLetter(_) if failure.has_escaped() => Action::CountAttempt {
+                retry_after: None,
+                is_permanent: true,
+            },
+            action => action,
+        };
         match action {
             // These are the client's mistakes, so they raise no alert.
             Action::DeadLetter(DeadLetterReason::Undecodable) => {
-                self.refuse(Reply::Invalid(failure.as_str().to_owned()))
+                self.refuse(Reply::Invalid(text.as_str().to_owned()))
             }
             Action::DeadLetter(_) => self.refuse(Reply::Rejected),
             Action::Wait(delay) => Err(retry_by_client(delay)),
@@ -103,9 +134,9 @@ impl<Db: InboxDatabase> Recovery<Db> for Refusal {
                 message.counters.count_failure(retry_after);
                 log_limited!(
                     warn,
-                    (message.source, failure.pattern()),
+                    (message.source, text.pattern()),
                     source = message.source,
-                    failure = failure.as_str(),
+                    failure = text.as_str(),
                     "the handler failed"
                 );
                 match retry_after {

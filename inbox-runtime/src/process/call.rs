@@ -10,6 +10,7 @@ use inbox_core::HandlerError;
 use inbox_core::handler::{ErrorAction, Response};
 
 use super::failure::{Failure, FailureKind};
+use super::message::Options;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 
@@ -56,13 +57,14 @@ pub(super) async fn supervise<Db: InboxDatabase, T>(
     }
 }
 
-/// Interprets the result of a call. Also catches panics in the `Display` of the handler's error.
+/// Interprets the result of a call with this many `messages`. Also catches panics in the `Display` of its error.
 pub(super) fn interpret<Db: InboxDatabase>(
     cx: &Context<Db>,
     ended: Result<Returned, Interrupted>,
     session: &Session<Db>,
     messages: usize,
-) -> Result<Option<Response>, Unhandled> {
+    options: &Options<'_>,
+) -> Result<(), Unhandled> {
     let panicked = |text| {
         Unhandled::Failed(Failure {
             cause: session.error_class(None),
@@ -77,7 +79,10 @@ pub(super) fn interpret<Db: InboxDatabase>(
                 "return the first error of a nested `begin`, because sqlx sends ROLLBACK after several",
             ))
         }
-        Ok(Ok(returned)) => return Ok(returned),
+        Ok(Ok(returned)) => {
+            let kept = options.response.map_or(Ok(()), |it| it.keep(returned));
+            return kept.map_err(Unhandled::Failed);
+        }
         Ok(Err(error)) => catch_unwind(AssertUnwindSafe(move || {
             interpret_error(cx, &error, session, messages)
         }))

@@ -157,7 +157,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     }
 
     /// Takes back a session that has no open transaction.
-    pub(super) fn keep(&mut self, session: Session<Db>) {
+    pub(crate) fn keep(&mut self, session: Session<Db>) {
         self.session = Some(session);
     }
 

@@ -14,7 +14,7 @@ pub(super) enum Abort<Db: InboxDatabase> {
     Retry(Retry),
     /// Handlers ran, and the transaction was rolled back or its session closed.
     Failed(Failure),
-    /// COMMIT got no response.
+    /// COMMIT was not confirmed.
     UnknownCommit(sqlx::Error),
     /// A single message won its claim, which this session still holds, but must not run.
     Blocked(Blocked, Box<Session<Db>>),
@@ -57,9 +57,9 @@ pub(crate) enum Blocked {
 }
 
 #[derive(Debug)]
-pub(super) struct Failure {
+pub(crate) struct Failure {
     pub(super) kind: FailureKind,
-    pub(super) text: FailureText,
+    pub(crate) text: FailureText,
     /// The class of the database error behind it.
     pub(super) cause: Option<ErrorClass>,
     /// Whether it is a schema error that the connection's cached statements do not explain.
@@ -148,6 +148,11 @@ impl Failure {
                  transaction pooler they were committed, and {remedy}"
             ))
         }
+    }
+
+    /// Returns `true` if some of the handler's writes may have been committed.
+    pub(crate) fn has_escaped(&self) -> bool {
+        self.kind == FailureKind::Escaped
     }
 
     pub(super) fn too_slow(spec: &HandlerSpec) -> Self {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::__internal::{HandlerSpec, PayloadHash};
 use inbox_core::MessageId;
-use inbox_core::handler::Response;
 
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
+use super::response::SavedResponse;
 use crate::backoff::{self, PERSISTENT_AFTER};
 use crate::context::Context;
 use crate::db::{ClaimMark, Content, FailureText, InboxDatabase, Lease, RowKind};
@@ -49,8 +49,8 @@ pub(crate) struct Options<'a> {
     pub(crate) has_short_claim_timeout: bool,
     /// Whether another payload under a known id is a failure regardless of the settings, and never a duplicate.
     pub(crate) fails_on_collision: bool,
-    /// The response to store in the claim. The handler's response replaces it, as does the stored one for a duplicate.
-    pub(crate) response: Option<&'a mut Response>,
+    /// Makes the commit save the handler's response.
+    pub(crate) response: Option<&'a SavedResponse>,
 }
 
 /// Lets the caller withdraw a message whose handler has not started.

@@ -40,7 +40,7 @@ pub(crate) enum Cause {
     Postponed(Fault),
     /// Another process is handling a copy, or has taken over the lease.
     InProgressElsewhere,
-    /// COMMIT got no response. The next claim shows whether it succeeded.
+    /// COMMIT was not confirmed. The next claim shows whether it succeeded.
     UnknownCommit,
     /// The inbox will not try the message again, unless its source sends it again.
     Refused,

@@ -11,7 +11,7 @@ use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Event};
 
 /// Runs statements within their time limit. After an error the caller must drop the session, as `?` does.
-pub(super) async fn statement<T>(
+pub(crate) async fn statement<T>(
     what: &'static str,
     statements: impl Future<Output = Result<T, sqlx::Error>> + Send,
 ) -> Result<T, Retry> {

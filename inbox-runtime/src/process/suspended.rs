@@ -11,12 +11,13 @@ use inbox_core::__internal::{
     worker_steps,
 };
 use inbox_core::extract::{IdempotencyKey, Incoming};
-use inbox_core::handler::{Response, StepsTx};
+use inbox_core::handler::StepsTx;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
 use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};
 use super::failure::Failure;
 use super::handler::Registered;
+use super::message::Options;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 
@@ -125,14 +126,15 @@ impl<Db: InboxDatabase> Suspended<Db> {
         cx: &Context<Db>,
         handler: &Registered<Db>,
         message: Incoming<'_>,
+        options: &Options<'_>,
         session: Session<Db>,
-    ) -> Result<(Session<Db>, Result<Option<Response>, Unhandled>), Failure> {
+    ) -> Result<(Session<Db>, Result<(), Unhandled>), Failure> {
         let (running, reply): (HandlerFuture<'static>, _) = match self.state {
             State::WaitsForTx(running, reply) => (running, Some(reply)),
             // Middleware also runs for a handler that needed no transaction.
             State::Ended(Ok(returned)) => (Box::pin(ready(returned)), None),
             State::Ended(Err(why)) => {
-                let called = interpret(cx, Err(why), &session, 1);
+                let called = interpret(cx, Err(why), &session, 1, options);
                 return Ok((session, called));
             }
             State::Running(_) => return Ok((session, Err(Unhandled::TimedOut))),
@@ -154,8 +156,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
                 if let Some(reply) = reply {
                     let _ = reply.send(lend_tx(borrow()?));
                 }
-                let response = running.await?;
-                Ok((Box::new(borrow()?) as TxGuard<'_, Db>, response))
+                let returned = running.await?;
+                Ok((Box::new(borrow()?) as TxGuard<'_, Db>, returned))
             })
             .await
         };
@@ -163,7 +165,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
         let session = Arc::into_inner(lent)
             .ok_or_else(|| Failure::bug(KEPT))?
             .into_inner();
-        let called = interpret(cx, ended, &session, 1);
+        let called = interpret(cx, ended, &session, 1, options);
         Ok((session, called))
     }
 }

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 
 use super::state::Breaker;
-use crate::db::{DeadLetterReason, FailureText, InboxDatabase, Session};
+use crate::db::{DeadLetterReason, InboxDatabase, Session};
 use crate::log_limit::log_limited;
 use crate::process::{
-    Action, Blocked, Cause, Connection, Fault, Group, Outcome, Recorder, Recovery, Retry,
+    Action, Blocked, Cause, Connection, Failure, Fault, Group, Outcome, Recorder, Recovery, Retry,
 };
 
 /// A breaker as one pass sees it. As a [`Recovery`], it acts like the [`Recorder`] unless the message is a probe.
@@ -52,7 +52,7 @@ impl<Db: InboxDatabase> Recovery<Db> for Guard<'_> {
         conn: &mut Connection<'_, Db>,
         group: &mut Group<'_, Db>,
         action: Action,
-        failure: &FailureText,
+        failure: &Failure,
     ) -> Outcome {
         let excuse = match action {
             Action::CountAttempt { retry_after, .. } => self.excuse(retry_after),
@@ -68,7 +68,7 @@ impl<Db: InboxDatabase> Recovery<Db> for Guard<'_> {
         log_limited!(
             warn,
             group.first_message().spec.map(|spec| spec.name),
-            failure = failure.as_str(),
+            failure = failure.text.as_str(),
             "the probe failed; no attempt is counted"
         );
         Err(retry)

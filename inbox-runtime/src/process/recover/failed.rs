@@ -12,7 +12,7 @@ use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase};
 use crate::log_limit::log_limited;
 use crate::observe::AlertKind;
 use crate::process::connection::Connection;
-use crate::process::failure::{Failure, FailureKind};
+use crate::process::failure::Failure;
 use crate::process::group::Group;
 use crate::process::handler::Registered;
 use crate::process::message::Message;
@@ -37,7 +37,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
     };
     match in_doubt::resolve(conn, group, session).await? {
         FoundClaim::Ours => Ok(in_doubt::report_committed(conn, group, &failure.text).await),
-        _ if !group.is_single() && failure.kind == FailureKind::Escaped => {
+        _ if !group.is_single() && failure.has_escaped() => {
             Ok(reject_all(conn, group, &failure.text).await)
         }
         _ if !group.is_single() => Err(split(group, failure)),
@@ -46,7 +46,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
         _ => {
             let action = decide(facts(group, failure));
             group.members[0].message.history.last_error = Some(failure.text.clone());
-            recovery.failed(conn, group, action, &failure.text).await
+            recovery.failed(conn, group, action, failure).await
         }
     }
 }
@@ -84,11 +84,7 @@ fn split<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Retry {
 fn facts<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Facts {
     let message = group.first_message();
     Facts {
-        kind: match failure.kind {
-            // A caller that waits for a response would conclude from a rejection that nothing was written.
-            FailureKind::Escaped if message.options.response.is_some() => FailureKind::Bug,
-            kind => kind,
-        },
+        kind: failure.kind,
         cause: failure.cause,
         is_lasting: failure.is_lasting || message.uncounted_try() >= backoff::PERSISTENT_AFTER,
         has_conflict_runs_left: message.history.conflicts + 1

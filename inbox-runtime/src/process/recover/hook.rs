@@ -20,6 +20,7 @@ use crate::process::connection::Connection;
 use crate::process::failure::{Class, Failure, classify};
 use crate::process::group::Member;
 use crate::process::handler::Registered;
+use crate::process::message::Options;
 use crate::process::outcome::{Cause, Fault, Retry};
 use crate::process::report::statement;
 use crate::process::stages::{Fence, outcome_of_timeout};
@@ -209,7 +210,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
             Ok((tx, None))
         });
         let ended = supervise(cx, handler.spec.timeout, running).await;
-        interpret(cx, ended, session, 1).map(drop)
+        interpret(cx, ended, session, 1, &Options::default())
     }
 
     fn fail(&mut self, failure: FailureText) {

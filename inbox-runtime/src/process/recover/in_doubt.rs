@@ -1,4 +1,4 @@
-//! Resolves an in-doubt commit: our COMMIT got no response, or a failed handler may have run its own COMMIT.
+//! Resolves an in-doubt commit: our COMMIT was not confirmed, or a failed handler may have run its own COMMIT.
 //!
 //! A transaction's claims are committed atomically, so checking one of them is enough.
 

@@ -23,7 +23,7 @@ pub(crate) use self::park::{park, park_unidentified, route_row};
 pub(crate) use self::policy::Action;
 pub(crate) use self::recovery::Recovery;
 use super::connection::Connection;
-use super::failure::{Abort, Blocked};
+use super::failure::{Abort, Blocked, Failure};
 use super::group::Group;
 use super::outcome::{Outcome, Retry};
 use crate::db::{FailureText, FoundClaim, InboxDatabase, Session};
@@ -59,9 +59,9 @@ impl<Db: InboxDatabase> Recovery<Db> for Recorder {
         conn: &mut Connection<'_, Db>,
         group: &mut Group<'_, Db>,
         action: Action,
-        failure: &FailureText,
+        failure: &Failure,
     ) -> Outcome {
-        failed::apply(conn, group, action, failure).await
+        failed::apply(conn, group, action, &failure.text).await
     }
 
     async fn blocked(

@@ -3,9 +3,9 @@
 use async_trait::async_trait;
 
 use super::policy::Action;
-use crate::db::{FailureText, InboxDatabase, Session};
+use crate::db::{InboxDatabase, Session};
 use crate::process::connection::Connection;
-use crate::process::failure::Blocked;
+use crate::process::failure::{Blocked, Failure};
 use crate::process::group::Group;
 use crate::process::outcome::Outcome;
 
@@ -18,7 +18,7 @@ pub(crate) trait Recovery<Db: InboxDatabase>: Send {
         conn: &mut Connection<'_, Db>,
         group: &mut Group<'_, Db>,
         action: Action,
-        failure: &FailureText,
+        failure: &Failure,
     ) -> Outcome;
 
     /// Handles a message that must not run. `session` still holds its claim.

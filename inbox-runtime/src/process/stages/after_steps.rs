@@ -6,11 +6,10 @@ use futures_util::FutureExt as _;
 
 use super::claim::insert_claims;
 use super::handle::{abort, set_causes};
+use super::leases;
 use super::starts::Start;
-use super::{leases, response};
 use crate::db::{InboxDatabase, Session};
 use crate::observe::FailPoint;
-use crate::process::call::Unhandled;
 use crate::process::connection::Connection;
 use crate::process::failure::Abort;
 use crate::process::group::Group;
@@ -47,16 +46,13 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     let in_steps = handler.spec.timeout.saturating_sub(suspended.time_left);
     let resumed = Instant::now();
     let finished = suspended
-        .finish(cx, handler, message, session)
+        .finish(cx, handler, message, &member.message.options, session)
         .boxed()
         .await;
     handler.counters.record_call(in_steps + resumed.elapsed());
     let (session, called) = finished.map_err(Abort::Failed)?;
-    let handled = called.and_then(|returned| {
-        response::set(&mut member.message, returned).map_err(Unhandled::Failed)
-    });
     group.reach(cx, FailPoint::AfterHandler);
-    match handled {
+    match called {
         Ok(()) => Ok(session),
         Err(unhandled) => Err(abort(conn, group, session, unhandled).await),
     }

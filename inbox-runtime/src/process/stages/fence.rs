@@ -7,7 +7,7 @@ use inbox_core::__internal::Isolation;
 use inbox_core::handler::Response;
 use smallvec::SmallVec;
 
-use super::{leases, response};
+use super::leases;
 use crate::context::Context;
 use crate::db::{
     AttemptCounts, ClaimKey, CommitOutcome, CommitRequest, FailureText, InboxDatabase, Lease,
@@ -38,7 +38,11 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
             .map(|member| member.key(group.handler))
             .collect(),
         leases: leases::done_rows(group).map(|row| row.lease).collect(),
-        response: response::get(group),
+        response: group
+            .first_message()
+            .options
+            .response
+            .and_then(|it| it.get()),
         isolation: group.handler.spec.isolation,
         has_counts: group
             .claimed()

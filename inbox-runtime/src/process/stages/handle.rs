@@ -8,10 +8,8 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{ErrorClass, with_middleware};
 use inbox_core::extract::Incoming;
-use inbox_core::handler::Response;
 use tracing::{Instrument as _, Span};
 
-use super::response;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 use crate::observe::{FailPoint, record_error};
@@ -21,6 +19,7 @@ use crate::process::error_type;
 use crate::process::failure::{Abort, Blocked, Failure, FailureKind};
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
+use crate::process::message::Options;
 use crate::process::outcome::Retry;
 
 /// Runs the handler for every claimed member, and returns the open transaction.
@@ -43,27 +42,24 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
 /// Calls the handler once per message, and stops at the first failure.
 async fn call_with_each<Db: InboxDatabase>(
     cx: &Context<Db>,
-    group: &mut Group<'_, Db>,
+    group: &Group<'_, Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Unhandled> {
     let (handler, is_single) = (group.handler, group.is_single());
-    for member in &mut group.members {
-        if member.won().is_none() {
-            continue;
-        }
+    for member in group.claimed() {
         let span = if is_single {
             Span::none()
         } else {
             member.span(cx, handler)
         };
-        span.in_scope(|| set_causes(cx, handler, session, [&*member].into_iter()));
+        span.in_scope(|| set_causes(cx, handler, session, [member].into_iter()));
         let message = [member.incoming(cx, handler)];
-        let called = call(cx, handler, session, &message)
+        let called = call(cx, handler, session, &message, &member.message.options)
             .instrument(span.clone())
             .await;
         record_error(&span, error_type::of_call(&called));
         cx.hook.reach(FailPoint::AfterHandler, member.id.as_str());
-        response::set(&mut member.message, called?).map_err(Unhandled::Failed)?;
+        called?;
         if !is_single {
             fail_if_lock_was_met(session)?;
         }
@@ -86,7 +82,7 @@ fn fail_if_lock_was_met<Db: InboxDatabase>(session: &Session<Db>) -> Result<(), 
 /// Calls a batch handler once.
 async fn call_with_all<Db: InboxDatabase>(
     cx: &Context<Db>,
-    group: &mut Group<'_, Db>,
+    group: &Group<'_, Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Unhandled> {
     let handler = group.handler;
@@ -96,12 +92,12 @@ async fn call_with_all<Db: InboxDatabase>(
         .collect();
     let span = group.batch_span(cx);
     set_causes(cx, handler, session, group.claimed());
-    let called = call(cx, handler, session, &batch)
+    let called = call(cx, handler, session, &batch, &Options::default())
         .instrument(span.clone())
         .await;
     record_error(&span, error_type::of_call(&called));
     group.reach(cx, FailPoint::AfterHandler);
-    called.map(drop)
+    called
 }
 
 /// Tells the transaction which messages the next call handles. Must run in the span of that call.
@@ -130,7 +126,8 @@ async fn call<Db: InboxDatabase>(
     handler: &Registered<Db>,
     session: &mut Session<Db>,
     messages: &[Incoming<'_>],
-) -> Result<Option<Response>, Unhandled> {
+    options: &Options<'_>,
+) -> Result<(), Unhandled> {
     let _call = session.start_call();
     let running = async {
         let (middleware, tx) = (&handler.hooks.middleware, session.tx());
@@ -143,8 +140,8 @@ async fn call<Db: InboxDatabase>(
             false,
             Box::new(tx),
             |mut tx| async move {
-                let response = handler.function.call(messages, &mut tx).await?;
-                Ok((tx, response))
+                let returned = handler.function.call(messages, &mut tx).await?;
+                Ok((tx, returned))
             },
         )
         .await
@@ -152,7 +149,7 @@ async fn call<Db: InboxDatabase>(
     let began = Instant::now();
     let ended = supervise(cx, handler.spec.timeout, running).await;
     handler.counters.record_call(began.elapsed());
-    interpret(cx, ended, session, messages.len())
+    interpret(cx, ended, session, messages.len(), options)
 }
 
 /// Ends the transaction of a call that did not succeed, unless recovery can still use it.

@@ -4,7 +4,6 @@
 //!
 //! - `starts` counts attempts that may kill the process.
 //! - `leases` guards messages that came from the database, including reruns.
-//! - `response` stores a handler's response.
 //! - `after_steps` continues a handler that has made external calls.
 
 pub(super) mod after_steps;
@@ -13,7 +12,6 @@ mod commit;
 mod fence;
 mod handle;
 mod leases;
-mod response;
 mod skip;
 pub(super) mod starts;
 

@@ -1,8 +1,5 @@
 //! Skips duplicates, after verifying that the claim exists and comparing its payload hash.
 
-use futures_util::FutureExt as _;
-
-use super::response;
 use crate::connection::{STATEMENT_LIMIT, with_timeout_unboxed};
 use crate::context::Context;
 use crate::db::{ClaimKey, ExistingClaim, InboxDatabase, Session};
@@ -36,9 +33,6 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     let (existing, results) = skipped.map_err(|error| infrastructure(READING, &error))?;
     conn.keep_committed(session, results);
     compare(conn.cx, group, existing)?;
-    if response::get(group).is_some() {
-        response::load(conn, group).boxed().await?;
-    }
     Ok(Finished::Duplicate)
 }
 
