@@ -25,20 +25,12 @@ impl DeclaredRelay {
         &self,
         cx: &Context<Db>,
     ) -> sqlx::Result<RelayRow> {
-        let before = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
-        if self.merged_into(&before) != before {
-            update_record(cx, |record| *record = self.merged_into(record)).await?;
-        }
-        Ok(before)
-    }
-
-    /// Keeps the longer retention, and adds the standbys.
-    fn merged_into(&self, record: &RelayRow) -> RelayRow {
-        RelayRow {
-            retention: self.retention.max(record.retention),
-            standbys: self.standbys.clone().union(&record.standbys),
-            ..record.clone()
-        }
+        // The longer retention wins, and standbys add up.
+        merge_into_record(cx, |record| {
+            record.retention = record.retention.max(self.retention);
+            record.standbys = self.standbys.clone().union(&record.standbys);
+        })
+        .await
     }
 }
 
@@ -59,13 +51,21 @@ pub(super) async fn subscribe<Db: InboxDatabase>(
             }
         }
     };
+    merge_into_record(cx, merge).await.map(drop)
+}
+
+/// Applies `merge` to the record, and writes only if that changes it. Returns the record as it was before.
+async fn merge_into_record<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    merge: impl Fn(&mut RelayRow) + Send + Sync,
+) -> sqlx::Result<RelayRow> {
     let before = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
     let mut merged = before.clone();
     merge(&mut merged);
     if merged != before {
         update_record(cx, merge).await?;
     }
-    Ok(())
+    Ok(before)
 }
 
 /// Returns whether this name is already recorded, or a startup problem if the outbox belongs to another broker.

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::broker::{BATCH, Failure, is_fifo};
-use super::message::ReadOptions;
+use super::message::delivery;
 use super::queue::{Queue, RESPONSE_TIMEOUT};
 use super::receipts::{EntryResults, Receipt, with_retries};
 use crate::brokers::common::next_token;
@@ -28,7 +28,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// Starts consuming with long polls of `wait`.
 pub(super) fn open(
     queue: Queue,
-    read_options: ReadOptions,
+    keeps_sns_envelopes: bool,
     wait: Duration,
     visibility: Duration,
     is_extended: bool,
@@ -49,7 +49,7 @@ pub(super) fn open(
     let consumer = Arc::new(Consumer {
         state: Arc::clone(&state),
         queue,
-        read_options,
+        keeps_sns_envelopes,
         wait,
         visibility,
         deleting: Semaphore::new(MAX_DELETES as usize),
@@ -62,7 +62,7 @@ pub(super) fn open(
 struct Consumer {
     state: Arc<PullState<Receipt>>,
     queue: Queue,
-    read_options: ReadOptions,
+    keeps_sns_envelopes: bool,
     wait: Duration,
     visibility: Duration,
     /// A delete holds a permit from its ack until SQS responds.
@@ -90,7 +90,10 @@ impl PullBroker for Consumer {
                 handle: message.receipt_handle.take().unwrap_or_default(),
                 at: Instant::now(),
             };
-            (receipt, self.read_options.delivery(message, next_token()))
+            (
+                receipt,
+                delivery(message, next_token(), self.keeps_sns_envelopes),
+            )
         };
         Ok(received?.into_iter().map(deliver).collect())
     }

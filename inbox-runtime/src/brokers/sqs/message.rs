@@ -32,42 +32,38 @@ const PACKED: &str = "inbox-headers";
 
 const MAX_ATTRIBUTES: usize = 10;
 
-/// The source options that affect envelopes.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct ReadOptions {
-    pub(super) keeps_sns_envelopes: bool,
-}
-
-impl ReadOptions {
-    pub(super) fn delivery(self, message: Message, token: SettleToken) -> Delivery {
-        let mut body = message.body.unwrap_or_default();
-        let attributes = message.message_attributes.into_iter().flatten();
-        let mut attributes: Vec<_> = attributes
-            .map(|(name, value)| (name, Bytes::copy_from_slice(bytes_of(&value))))
-            .collect();
-        // SNS adds no attributes to a wrapped notification. With attributes, it is a payload that a producer forwarded.
-        if attributes.is_empty()
-            && !self.keeps_sns_envelopes
-            && let Some(published) = sns::unwrap(&body)
-        {
-            (body, attributes) = published;
-        }
-        let mut envelope = envelope(body, attributes);
-        envelope.broker_id = message.message_id;
-        let mut system = message.attributes.unwrap_or_default();
-        envelope.key = envelope.key.or(system.remove(&System::MessageGroupId));
-        if let Some(id) = system.remove(&System::MessageDeduplicationId) {
-            envelope.headers.push("sqs-deduplication-id", id);
-        }
-        let number = |name| system.get(&name)?.parse::<u64>().ok();
-        envelope.published_at = number(System::SentTimestamp)
-            .and_then(|sent| UNIX_EPOCH.checked_add(Duration::from_millis(sent)));
-        let earlier = number(System::ApproximateReceiveCount)
-            .map(|count| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX));
-        Delivery::new(envelope, token)
-            .redelivered(earlier > Some(0))
-            .earlier_deliveries(earlier)
+pub(super) fn delivery(
+    message: Message,
+    token: SettleToken,
+    keeps_sns_envelopes: bool,
+) -> Delivery {
+    let mut body = message.body.unwrap_or_default();
+    let attributes = message.message_attributes.into_iter().flatten();
+    let mut attributes: Vec<_> = attributes
+        .map(|(name, value)| (name, Bytes::copy_from_slice(bytes_of(&value))))
+        .collect();
+    // SNS adds no attributes to a wrapped notification. With attributes, it is a payload that a producer forwarded.
+    if attributes.is_empty()
+        && !keeps_sns_envelopes
+        && let Some(published) = sns::unwrap(&body)
+    {
+        (body, attributes) = published;
     }
+    let mut envelope = envelope(body, attributes);
+    envelope.broker_id = message.message_id;
+    let mut system = message.attributes.unwrap_or_default();
+    envelope.key = envelope.key.or(system.remove(&System::MessageGroupId));
+    if let Some(id) = system.remove(&System::MessageDeduplicationId) {
+        envelope.headers.push("sqs-deduplication-id", id);
+    }
+    let number = |name| system.get(&name)?.parse::<u64>().ok();
+    envelope.published_at = number(System::SentTimestamp)
+        .and_then(|sent| UNIX_EPOCH.checked_add(Duration::from_millis(sent)));
+    let earlier = number(System::ApproximateReceiveCount)
+        .map(|count| u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX));
+    Delivery::new(envelope, token)
+        .redelivered(earlier > Some(0))
+        .earlier_deliveries(earlier)
 }
 
 pub(super) fn bytes_of(attribute: &MessageAttributeValue) -> &[u8] {
@@ -237,7 +233,7 @@ mod tests {
     use crate::brokers::damage::{damaged, damaged_text};
     use proptest::prelude::*;
 
-    fn received(entry: SendMessageBatchRequestEntry, read_options: ReadOptions) -> Envelope {
+    fn received(entry: SendMessageBatchRequestEntry, keeps_sns_envelopes: bool) -> Envelope {
         let group = entry
             .message_group_id
             .map(|group| (System::MessageGroupId, group));
@@ -246,7 +242,7 @@ mod tests {
             .body(entry.message_body)
             .set_message_attributes(entry.message_attributes)
             .set_attributes(Some(group.into_iter().collect()));
-        let mut delivery = read_options.delivery(message.build(), SettleToken::new(1));
+        let mut delivery = delivery(message.build(), SettleToken::new(1), keeps_sns_envelopes);
         assert_eq!(delivery.envelope.broker_id.take().unwrap(), "made-by-sqs");
         delivery.envelope
     }
@@ -281,7 +277,7 @@ mod tests {
                 .collect();
             names.sort();
             assert_eq!(names.join(" "), expected);
-            assert_eq!(received(entry, ReadOptions::default()), envelope);
+            assert_eq!(received(entry, false), envelope);
         }
     }
 
@@ -295,7 +291,7 @@ mod tests {
             let entry = entry(0, &envelope, true).unwrap();
             assert_eq!(entry.message_group_id() == Some(name), is_kept);
             assert_eq!(entry.message_group_id, entry.message_deduplication_id);
-            let arrived = received(entry, ReadOptions::default());
+            let arrived = received(entry, false);
             assert_eq!((arrived.key, arrived.id), (envelope.key, envelope.id));
         }
     }
@@ -304,7 +300,7 @@ mod tests {
     fn only_sns_envelopes_are_unwrapped_and_their_ids_are_opt_in() {
         let wrapped = r#"{"Type":"Notification","MessageId":"made-by-sns","TopicArn":"arn","Message":"{\"a\": 1}",
             "MessageAttributes":{"b":{"Type":"Binary","Value":"/w=="}}}"#;
-        let by_default = ReadOptions::default();
+        let (by_default, on_request) = (false, true);
         let arrived = received(sent(&Envelope::new(wrapped)), by_default);
         assert_eq!(arrived.payload, r#"{"a": 1}"#);
         assert_eq!(arrived.headers.get("b"), Some(&b"\xff"[..]));
@@ -314,10 +310,7 @@ mod tests {
         );
         assert_eq!(arrived.id, None);
 
-        let on_request = ReadOptions {
-            keeps_sns_envelopes: true,
-        };
-        for (envelope, read_options, id) in [
+        for (envelope, keeps_sns_envelopes, id) in [
             (Envelope::new(wrapped), on_request, None),
             (Envelope::new(wrapped).id("m-1"), by_default, Some("m-1")),
             (
@@ -326,7 +319,7 @@ mod tests {
                 None,
             ),
         ] {
-            let arrived = received(sent(&envelope), read_options);
+            let arrived = received(sent(&envelope), keeps_sns_envelopes);
             assert_eq!(arrived.payload, envelope.payload);
             assert_eq!(arrived.id.as_deref(), id);
         }
@@ -352,7 +345,7 @@ mod tests {
             value in damaged("base64|empty"),
         ) {
             let envelope = Envelope::new(payload).header(name, value);
-            prop_assert_eq!(received(sent(&envelope), ReadOptions::default()), envelope);
+            prop_assert_eq!(received(sent(&envelope), false), envelope);
         }
 
         #[test]

@@ -12,7 +12,7 @@ use inbox_core::adapter::{
 
 use super::assignment;
 use super::broker::{Sqs, is_fifo};
-use super::message::{MESSAGE_ID, ReadOptions};
+use super::message::MESSAGE_ID;
 use super::queue::{MAX_RETENTION, MAX_VISIBILITY, Queue};
 use crate::brokers::common::sole_reader;
 
@@ -103,7 +103,7 @@ const MAX_RECEIVES: u32 = 5;
 #[derive(Debug, Clone)]
 pub struct SqsSource {
     queue: Queue,
-    read_options: ReadOptions,
+    keeps_sns_envelopes: bool,
     wait: Duration,
     visibility: Option<Duration>,
     is_extended: bool,
@@ -126,7 +126,7 @@ impl Sqs {
                 sqs: self.clone(),
                 url: url.into(),
             },
-            read_options: ReadOptions::default(),
+            keeps_sns_envelopes: false,
             wait: MAX_WAIT,
             visibility: None,
             is_extended: true,
@@ -147,7 +147,7 @@ impl SqsSource {
     /// ```
     #[must_use]
     pub const fn keep_sns_envelopes(mut self) -> Self {
-        self.read_options.keeps_sns_envelopes = true;
+        self.keeps_sns_envelopes = true;
         self
     }
 
@@ -357,7 +357,7 @@ impl Source for SqsSource {
         };
         Ok(assignment::open(
             self.queue.clone(),
-            self.read_options,
+            self.keeps_sns_envelopes,
             self.wait,
             visibility,
             self.is_extended,
