@@ -49,11 +49,10 @@ pub(super) fn retry_delay(message: &OutboxMessage) -> Duration {
 pub(super) fn report<Db: InboxDatabase>(
     cx: &Context<Db>,
     watch: &RelayTracker,
-    tried: &[Attempt],
-    outcomes: &[(i64, PublishOutcome)],
+    tried: &[(&Attempt, PublishOutcome)],
 ) {
     let (mut sent, mut retried) = (0, Vec::new());
-    for ((message, result), (_, outcome)) in tried.iter().zip(outcomes) {
+    for ((message, result), outcome) in tried {
         let envelope = message.envelope.as_ref().ok();
         let message_id = envelope.and_then(|envelope| envelope.id.as_deref());
         match (result, outcome) {
@@ -90,7 +89,7 @@ pub(super) fn report<Db: InboxDatabase>(
         );
     }
     watch.count(sent, tried.len() - sent);
-    match tried.iter().find_map(|(_, result)| outage(result)) {
+    match tried.iter().find_map(|((_, result), _)| outage(result)) {
         Some(error) if sent == 0 => watch.broker.record_down(error),
         _ if tried.is_empty() => {}
         _ => watch.broker.record_up(),

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::send::SendReport;
-use crate::db::{FullPolls, OutboxMessage, PublishOutcome, ResendPosition};
+use super::send::Attempt;
+use crate::db::{FullPolls, OutboxMessage, ResendPosition};
 
 pub(super) struct Resends {
     /// The position of the running sweep.
@@ -67,16 +67,14 @@ impl Resends {
     }
 
     /// Skips the destinations that confirmed none of their resent messages.
-    pub(super) fn record_results(&mut self, sent: &SendReport, outcomes: &[(i64, PublishOutcome)]) {
+    pub(super) fn record_results(&mut self, tried: &[Attempt]) {
         if self.sweep.is_none() {
             return;
         }
-        self.is_stalled = sent.tried.is_empty();
+        self.is_stalled = tried.is_empty();
         let mut destinations = IndexMap::<_, bool>::new();
-        let results = sent.tried.iter().map(|(message, _)| message).zip(outcomes);
-        for (message, (_, outcome)) in results.filter(|(message, _)| message.is_resent()) {
-            *destinations.entry(&message.destination).or_default() |=
-                *outcome == PublishOutcome::Sent;
+        for (message, result) in tried.iter().filter(|(message, _)| message.is_resent()) {
+            *destinations.entry(&message.destination).or_default() |= result.is_ok();
         }
         destinations.retain(|_, has_confirmed| !*has_confirmed);
         self.skip(destinations.into_keys().cloned().collect());

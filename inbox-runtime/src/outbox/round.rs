@@ -9,7 +9,7 @@ use inbox_core::__internal::ErrorClass;
 use super::local;
 use super::outcome::{outage, outcome_of, report};
 use super::schedule::linger;
-use super::send::{Attempt, REST, SendReport};
+use super::send::{REST, SendReport};
 use super::task::Task;
 use crate::backoff;
 use crate::barrier::Records;
@@ -191,15 +191,21 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         sent: &SendReport,
     ) -> sqlx::Result<bool> {
         let policy = &self.cx.settings.relay;
-        let classify = |tried: &Attempt| (tried.0.row, outcome_of(tried, policy));
-        let mut outcomes = Vec::from_iter(sent.tried.iter().map(classify));
-        report(self.cx, &self.relay.watch, &sent.tried, &outcomes);
+        let tried = Vec::from_iter(sent.tried.iter().map(|it| (it, outcome_of(it, policy))));
+        report(self.cx, &self.relay.watch, &tried);
+        let (mut outcomes, mut resent) = (Vec::new(), Vec::new());
+        for ((message, _), outcome) in &tried {
+            outcomes.push((message.row, outcome.clone()));
+            if let OutboxKind::Resent(resend) = message.kind {
+                resent.push((message.row, resend, outcome));
+            }
+        }
         let postponed = sent.postponed.iter();
         outcomes.extend(postponed.map(|&(row, after)| (row, PublishOutcome::Postponed { after })));
         let has_advanced = self
-            .record(&mut session, round, sent, &mut outcomes)
+            .record(&mut session, round, sent, &mut outcomes, &resent)
             .await?;
-        self.resends.record_results(sent, &outcomes);
+        self.resends.record_results(&sent.tried);
         self.keep(session);
         let now = Instant::now();
         for (_, outcome) in outcomes {
@@ -219,6 +225,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         round: &Round,
         sent: &SendReport,
         outcomes: &mut Vec<(i64, PublishOutcome)>,
+        resent: &[(i64, i64, &PublishOutcome)],
     ) -> sqlx::Result<bool> {
         let _turn = self.cx.write_permit().await;
         let recording = async {
@@ -231,17 +238,11 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 }
                 let delivered = local::deliver(self.cx, session, &sent.local).await?;
                 outcomes.extend_from_slice(&delivered);
-                let resent = Vec::from_iter(sent.tried.iter().zip(&*outcomes).filter_map(
-                    |((message, _), (row, outcome))| match message.kind {
-                        OutboxKind::Resent(resend) => Some((*row, resend, outcome)),
-                        OutboxKind::New | OutboxKind::Due => None,
-                    },
-                ));
                 let moved = delivered.iter().filter(|it| it.1 == PublishOutcome::Sent);
                 let moved = Vec::from_iter(moved.map(|(row, _)| *row));
                 let mut rows = session.outbox();
                 has_advanced = rows.record(round, outcomes).await?;
-                rows.record_resends(&resent).await?;
+                rows.record_resends(resent).await?;
                 rows.remove_delivered(&moved).await?;
                 session.commit().await?;
                 self.relay
