@@ -26,7 +26,9 @@ use sha2::{Digest as _, Sha256};
 
 use self::service::{Api, Handlers, Release, messages, queue};
 
-/// Everything that the new release must do, once each. The ids and the key were computed without the library.
+/// Everything that the new release must do, once each.
+///
+/// The derived ids and the key were computed without the library. The id of the resent message was copied from its row.
 const LEDGER: [&str; 22] = [
     "billing delayed-1",                         // parked
     "billing eu/rejected-1 of acme",             // a dead letter with a scope and a tenant

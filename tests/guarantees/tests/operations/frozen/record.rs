@@ -7,7 +7,6 @@ use inbox_guarantees::{BuilderExt as _, Running, Sandbox, from_orders, order};
 use inbox_runtime::adapter::{Assignment, Capabilities, Gap, Source, SourceError};
 use inbox_runtime::admin::{Filter, ReplayRequest};
 use inbox_runtime::brokers::memory::MemorySource;
-use inbox_runtime::config::Retention;
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{Inbox, Outcome, Place, SourceConfig};
 
@@ -87,7 +86,7 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     sandbox.until_count(7, kinds).await;
     running.stop().await;
 
-    // Nothing runs from here on, so the next rows stay unsent and unprocessed.
+    // No relay and none of these consumers run from here on, so the next rows stay unsent and unprocessed.
     let inbox = old_release(&unused_api).build().await.unwrap();
     let outcome = inbox.process(from_orders(order("paid-2"))).await;
     assert_eq!(outcome.unwrap(), Outcome::Processed);
@@ -120,7 +119,7 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
 
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("orders", queue(sandbox, "orders"))
-        .retention(Retention::from(Duration::from_hours(48)).purge(None))
+        .retention(service::retention())
         .state(Release::Old)
         .report_interval(None);
     let hanging = Db::register_hanging(builder).start().await;

@@ -20,6 +20,11 @@ use tokio::net::TcpListener;
 
 const DAY: Duration = Duration::from_hours(24);
 
+/// Without a purge, the rows can be of any age. A short retention keeps the partitions few.
+pub(super) fn retention() -> Retention {
+    Retention::from(2 * DAY).purge(None)
+}
+
 /// Only the old release fails, so every message that it left behind can succeed in the new one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Release {
@@ -146,8 +151,7 @@ pub(super) fn builder<Db: TestDatabase>(
             Release::New => Ok(envelope),
         }
     });
-    // Without a purge, the rows can be of any age. A short retention keeps the partitions few.
-    let mut retention = Retention::from(2 * DAY).purge(None);
+    let mut retention = retention();
     if Db::NAME == "PostgreSQL" {
         retention = retention.partitioned(Partitions::Daily);
     }
