@@ -1,5 +1,5 @@
-//! Turns a source's deliveries into jobs, in the order of their arrival. It applies the source's format, and submits one
-//! job for each [`Target`].
+//! Turns a source's deliveries into jobs, in the order of their arrival. It applies the source's format, and submits
+//! one job for each [`Target`].
 //!
 //! Transforms run concurrently in a separate task, so that they delay neither polling nor the renewal of leases.
 //!

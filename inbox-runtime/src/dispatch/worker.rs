@@ -86,7 +86,9 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let messages = messages.map(|entry| (entry.job.message(), &entry.id));
         let permit = group.permit.take();
         let messages = Group::new(handler, messages, group.is_fresh, permit, may_start);
-        let outcomes = process(&mut settler.conn, messages, lookahead, &mut { guard }).await;
+        // Unless the message is a probe, the guard counts attempts and writes dead letters, as `Recorder` does.
+        let recovery = &mut { guard };
+        let outcomes = process(&mut settler.conn, messages, lookahead, recovery).await;
         for (entry, outcome) in group.entries.iter_mut().zip(outcomes) {
             settler.record(&mut entry.job, &entry.id, outcome).await;
         }

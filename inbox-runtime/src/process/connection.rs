@@ -25,8 +25,8 @@ use crate::observe::AlertKind;
 /// How long a task still waits for a slot after the shutdown timeout, to record that its attempt has ended.
 const WAIT_AFTER_ABORT: Duration = Duration::from_secs(5);
 
-/// Lets only one new message of a handler wait for a slot, and one more from `process`. Work that has begun passes the
-/// others, and so do other handlers.
+/// Lets only one new message of a handler wait for a slot, and one more from a direct call. Work that has begun passes
+/// the others, and so do other handlers.
 #[derive(Default)]
 pub(crate) struct Turnstiles {
     workers: Mutex<()>,
@@ -63,7 +63,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         }
     }
 
-    /// Waits until a new message may have a session. `process` waits only as long as it would for the pool.
+    /// Waits until a new message may have a session. A direct call waits only as long as it would for the pool.
     pub(super) async fn admit(&mut self, turnstiles: &Turnstiles) -> Result<(), Retry> {
         if self.slot.is_some() {
             return Ok(());
@@ -96,7 +96,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             .ok()
     }
 
-    /// Takes a session. Waits out an outage until the shutdown, except for `process`.
+    /// Takes a session. Waits out an outage until the shutdown, except for a direct call.
     pub(crate) async fn session(&mut self) -> Result<Session<Db>, Retry> {
         if let Some(session) = self.session.take() {
             return Ok(session);

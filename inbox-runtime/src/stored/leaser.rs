@@ -1,6 +1,6 @@
-//! The only task that writes leases. Each round ends, renews and reaps leases, advances ordering keys, and leases rows.
+//! The task that takes leases. Each round ends, renews and reaps leases, advances ordering keys, and leases rows.
 //!
-//! A round can be dropped at any await. The next round or the reaper then completes its writes.
+//! A round can be dropped at any await. A later round then completes its writes, at the latest by reaping.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -23,8 +23,8 @@ use crate::db::InboxDatabase;
 ///
 /// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.
 ///
-/// Methods that take a [`Filter`](crate::admin::Filter) support the conditions `consumer`, `tenant`, `source`, `reason`, `cause`,
-/// `message_type`, `message_ids`, `state`, `since`, `until` and `as_of`.
+/// Methods that take a [`Filter`](crate::admin::Filter) support the conditions `consumer`, `tenant`, `source`,
+/// `reason`, `cause`, `message_type`, `message_ids`, `state`, `since`, `until` and `as_of`.
 ///
 /// # Cancel safety
 ///

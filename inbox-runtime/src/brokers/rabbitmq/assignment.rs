@@ -30,7 +30,7 @@ const REQUEUE: BasicNackOptions = BasicNackOptions {
 /// The state shared by both halves of an assignment.
 ///
 /// Dropping it closes the channel and connection, and the server requeues all unsettled and buffered deliveries.
-struct Session {
+struct Shared {
     queue: String,
     unsettled: Mutex<Unsettled>,
     renewal: Renewal,
@@ -46,7 +46,7 @@ pub(super) fn new(
     counts_deliveries: bool,
     renewal: Renewal,
 ) -> Assignment {
-    let session = Arc::new(Session {
+    let shared = Arc::new(Shared {
         queue,
         unsettled: Mutex::default(),
         renewal,
@@ -56,17 +56,17 @@ pub(super) fn new(
     Assignment::new(
         Box::new(RabbitMqDeliveries {
             consumer,
-            session: Arc::clone(&session),
+            shared: Arc::clone(&shared),
             counts_deliveries,
             renewing: None,
             end: None,
         }),
-        session,
+        shared,
     )
 }
 
 #[async_trait]
-impl Settle for Session {
+impl Settle for Shared {
     /// Acks a contiguous prefix of the deliveries in one frame.
     async fn settle(
         &self,
@@ -102,7 +102,7 @@ impl Settle for Session {
     }
 }
 
-impl Session {
+impl Shared {
     /// The client queues a frame when its future is first polled, which preserves the order. Its `Acker` does not,
     /// because it spawns a task per frame.
     fn enqueue<'a>(
@@ -157,7 +157,7 @@ type Queued<'a> = MaybeDone<Sending<'a>>;
 
 struct RabbitMqDeliveries {
     consumer: Consumer,
-    session: Arc<Session>,
+    shared: Arc<Shared>,
     /// If `true`, a missing `x-delivery-count` means zero.
     counts_deliveries: bool,
     /// Must finish before the next delivery is taken, whose multiple ack would also cover this one.
@@ -188,12 +188,12 @@ impl Deliveries for RabbitMqDeliveries {
                 Some(Ok(delivery)) if delivery.acker.poisoned() => {}
                 Some(Ok(mut delivery)) => {
                     renewal::restore(&mut delivery);
-                    if !self.session.renewal.is_due(&delivery) {
+                    if !self.shared.renewal.is_due(&delivery) {
                         return Ok(Some(self.take(delivery)));
                     }
-                    let session = Arc::clone(&self.session);
+                    let shared = Arc::clone(&self.shared);
                     self.renewing = Some(Box::pin(async move {
-                        session.renewal.renew(delivery, &session.channel).await
+                        shared.renewal.renew(delivery, &shared.channel).await
                     }));
                 }
                 Some(Err(error)) => break reason(&error),
@@ -203,7 +203,7 @@ impl Deliveries for RabbitMqDeliveries {
                 }
             }
         };
-        let why = format!("lost the RabbitMQ queue `{}`: {why}", self.session.queue);
+        let why = format!("lost the RabbitMQ queue `{}`: {why}", self.shared.queue);
         self.end = Some(End::Lost(why.clone()));
         Err(SourceError::new(why))
     }
@@ -216,19 +216,19 @@ impl Deliveries for RabbitMqDeliveries {
         self.end = Some(End::Stopped);
         let tag = self.consumer.tag();
         let cancelled = self
-            .session
+            .shared
             .channel
             .basic_cancel(tag, BasicCancelOptions::default())
             .await;
         if let Err(error) = cancelled {
             // The channel is closed, so the server has requeued its deliveries.
-            tracing::debug!(queue = %self.session.queue, %error, "cannot cancel the consumer");
+            tracing::debug!(queue = %self.shared.queue, %error, "cannot cancel the consumer");
             return;
         }
         // Requeue now, so that other consumers need not wait for our last handler.
         while let Some(Ok(delivery)) = self.consumer.next().await {
             if let Err(error) = delivery.acker.nack(REQUEUE).await {
-                tracing::debug!(queue = %self.session.queue, %error, "cannot requeue a buffered delivery");
+                tracing::debug!(queue = %self.shared.queue, %error, "cannot requeue a buffered delivery");
             }
         }
         // If the renewal fails, closing the channel requeues the delivery.
@@ -246,7 +246,7 @@ impl RabbitMqDeliveries {
 
     fn take(&self, delivery: lapin::message::Delivery) -> Delivery {
         let token = next_token();
-        lock(&self.session.unsettled).insert(token.number(), delivery.delivery_tag);
+        lock(&self.shared.unsettled).insert(token.number(), delivery.delivery_tag);
         let earlier = message::earlier_deliveries(&delivery.properties, self.counts_deliveries);
         let redelivered = delivery.redelivered || message::was_dead_lettered(&delivery.properties);
         Delivery::new(message::envelope(delivery), token)

@@ -1,7 +1,7 @@
 //! The values of the `status` column, for messages and for the outbox. `ARCHITECTURE.md` has their diagram.
 //!
-//! A status displays as an SQL literal. The files in `sql` and `migrations` repeat those literals, and so does the core's
-//! insert into the outbox.
+//! A status displays as an SQL literal. The files in `sql` and `migrations` repeat those literals, and so does the
+//! core's insert into the outbox.
 
 use std::fmt;
 

@@ -20,7 +20,7 @@ pub(super) async fn reclaim<Db: InboxDatabase>(
     reclaim_with(conn, &conn.cx.begin, handler, member).await
 }
 
-/// Like [`reclaim`], with the SQL that begins the transaction.
+/// Like [`reclaim`], with other options for the transaction.
 pub(super) async fn reclaim_with<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     begin: &Begin,

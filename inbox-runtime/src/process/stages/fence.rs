@@ -1,7 +1,7 @@
 //! The fence stage proves that the open transaction is still the one that made the claims, which `Ok` does not.
 //!
 //! The database runs the check just before COMMIT, and does not commit if it fails (`db/*/commit.rs`). This file
-//! defines the check and explains its failures.
+//! says what to check, and explains the failures.
 
 use inbox_core::__internal::Isolation;
 use inbox_core::handler::Response;

@@ -14,7 +14,8 @@ use crate::db::values::unidentified::{Recipients, Unidentified};
 pub(crate) enum RowKind {
     /// A message in stored mode. Its row stays when it is finished, and every write about it is guarded by its lease.
     Stored(Identified),
-    /// A message that waits for a retry or a replay. Its row is deleted when it is finished.
+    /// A message that waits for a retry or a replay. Its row is deleted when it is finished. If the handler is in
+    /// stored mode, `stored/deliver.rs` makes it `Stored` instead.
     Parked(Identified),
     /// A message for the row's consumer that gets its id when it runs, like a delivery. Its row is then deleted.
     Unidentified(Unidentified),
