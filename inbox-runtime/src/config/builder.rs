@@ -874,11 +874,13 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// them yet, such as the correction of a wrong first guess.
     ///
     /// Copy the line from the error of [`build`](Self::build), which offers it if no claim, waiting message, step or
-    /// dead letter has an id of that consumer. `build` checks that again, and then replaces the recorded rules. The
-    /// fingerprint stands for exactly this change, so a line that stays in the code accepts no later one.
+    /// dead letter has an id of that consumer, and the purge has not set its watermark. `build` checks that again, and
+    /// then replaces the recorded rules, so a rollback is a change too. The fingerprint stands for exactly this change,
+    /// so a line that stays in the code accepts no later one.
     ///
     /// Stop the consumer's other processes first, because they would keep using the old rules. `build` fails while one
-    /// of them [reports](Self::report_interval) the consumer, but it cannot see a process that writes no reports.
+    /// of them [reports](Self::report_interval) the consumer, but it cannot see a process that writes no reports, or
+    /// has yet to write its first.
     ///
     /// Once the rules have been used, only [an operator](crate::admin::Admin::accept_ids) can accept a change.
     ///

@@ -10,7 +10,7 @@ use indexmap::IndexMap;
 
 use super::id_rules::{IdChange, Usage};
 use super::relay::{DeclaredRelay, subscribe};
-use super::usage::usage;
+use super::usage::{read_usage, usage};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{
@@ -315,7 +315,9 @@ impl ConsumerRecords {
             *rows = table.all().await?;
             for row in &mut *rows {
                 if let Some(declared) = self.by_name.get(&row.name) {
-                    let is_new = declared.replace_id_rules(row, accepted) || row.has_no_id_rules();
+                    let replacing = declared.replace_id_rules(cx, session.tx(), row, accepted);
+                    let is_new = replacing.boxed().await? || row.has_no_id_rules();
+                    let mut table = session.consumers();
                     table.update(&declared.merged_into(row)).await?;
                     // A process that is already running may have uncommitted claims.
                     if is_starting
@@ -338,18 +340,28 @@ impl ConsumerRecords {
 }
 
 impl Declared {
-    /// Applies the consumer's accepted change, unless its record has changed since the check. Returns `true` if it did.
-    fn replace_id_rules(&self, row: &mut ConsumerRow, accepted: &[IdChange]) -> bool {
+    /// Applies the consumer's accepted change to its locked record. Returns `false` if there is none, or if the record
+    /// or its usage has changed since the check.
+    async fn replace_id_rules<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        conn: &mut Db::Connection,
+        row: &mut ConsumerRow,
+        accepted: &[IdChange],
+    ) -> sqlx::Result<bool> {
         let is_accepted = |it: &IdChange| accepted.iter().any(|one| one.of_change == it.of_change);
         let Some(change) = row.id_change(&self.id_rules).filter(is_accepted) else {
-            return false;
+            return Ok(false);
         };
+        if read_usage::<Db>(conn, cx.session_config.statements(), row).await? != Usage::Unused {
+            return Ok(false);
+        }
         row.replace_id_rules(&change, &self.id_rules);
         tracing::info!(
             consumer = row.name,
             "replacing id rules that were never used"
         );
-        true
+        Ok(true)
     }
 
     /// Returns where the partitions of a new consumer begin, if it is to be partitioned.

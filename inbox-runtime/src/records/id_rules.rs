@@ -38,7 +38,7 @@ pub(crate) struct IdChange {
 /// Whether the recorded rules are in use. The builder can replace them only if they are `Unused`.
 #[derive(PartialEq, Eq)]
 pub(crate) enum Usage {
-    /// A row has an id of the consumer, or the purge has removed one.
+    /// A row has an id of the consumer, or the purge may have removed one.
     Used,
     /// The check failed with this error.
     Unknown(String),
@@ -96,6 +96,8 @@ impl ConsumerRow {
         let mut items = self.items().unwrap_or_default();
         let is_replaced = |entry| change.recorded.contains(&entry);
         items.retain(|item| !RoutingEntry::deserialize(item).is_ok_and(is_replaced));
+        // An operator's acceptance would let the replaced rules start again.
+        items.retain(|item| item.get("accepted").is_none());
         items.push(json!({ "replaced": change.of_change }));
         self.id_rules = Value::Array(items).to_string();
         self.append_missing(configured);

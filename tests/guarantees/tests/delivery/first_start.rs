@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, from_orders,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill, from_orders,
     on_each_database, order, with_offered_lines,
 };
 use inbox_runtime::adapter::Capabilities;
@@ -13,6 +13,8 @@ use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, SourceConfig, Tx,
     inbox_handler,
 };
+#[cfg(feature = "servers")]
+use sqlx::Postgres;
 use sqlx::Sqlite;
 
 fn foreign(id: &str) -> Envelope {
@@ -110,6 +112,47 @@ async fn a_line_that_is_left_behind_accepts_no_later_change() {
     refusal(with_line("x-a")).await;
     accepting(|| reading("x-a")).await.build().await.unwrap();
     refusal(with_line("x-b")).await;
+
+    // An operator's acceptance goes with the rules that a line replaces.
+    accept_ids(&sandbox.admin().await, &refusal(reading("x-c")).await).await;
+    reading("x-c").build().await.unwrap();
+    accepting(|| reading("x-d")).await.build().await.unwrap();
+    refusal(reading("x-c")).await;
+}
+
+#[cfg(feature = "servers")]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_line_is_refused_if_a_message_is_claimed_while_its_start_waits_for_the_record() {
+    let sandbox = Postgres::fresh(10).await;
+    let reading = |header| {
+        let source = SourceConfig::without_broker().id(Place::header(header));
+        let builder = sandbox.builder().source("orders", source);
+        builder.register(nothing_on_postgres::handler())
+    };
+    let old = reading("x-id").build().await.unwrap();
+    let new = accepting(|| reading("x-other")).await;
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    let lock = sqlx::query("SELECT 1 FROM inbox_consumers FOR SHARE");
+    lock.execute(&mut *tx).await.unwrap();
+    let starting = tokio::spawn(new.claim_timeout(Duration::from_secs(20)).build());
+    let waiting = "pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database() \
+        AND pg_blocking_pids(pid) && ARRAY (SELECT pid FROM pg_locks WHERE relation = 'inbox_consumers'::regclass)";
+    sandbox.until_count(1, waiting).await;
+
+    let outcome = old.process(from_orders(foreign("m-1"))).await;
+    assert_eq!(outcome.unwrap(), Outcome::Processed);
+    tx.commit().await.unwrap();
+    let refused = starting.await.unwrap().unwrap_err().to_string();
+    assert!(refused.contains("inbox consumers accept-ids"), "{refused}");
+}
+
+#[cfg(feature = "servers")]
+#[inbox_handler(consumer = "billing")]
+async fn nothing_on_postgres(
+    _order: OrderPlaced,
+    _tx: &mut Tx<Postgres>,
+) -> Result<(), HandlerError> {
+    Ok(())
 }
 
 on_each_database!(
