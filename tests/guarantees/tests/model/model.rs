@@ -544,6 +544,12 @@ impl Service {
             ..
         } = self.messages[number];
         let is_late = self.settings.has_created_at && Some(created_on) <= self.watermark;
+        // An unrouted dead letter keeps a done row, but not a partitioned claim. The model does not track done rows.
+        self.events.is_racy |= is_late
+            && is_stored
+            && state.effects > 0
+            && !state.is_claimed
+            && state.unrouted_letter.is_some();
         // Any other copy may overtake its waiting original.
         let finds_row =
             is_redelivered || is_late || is_stored || self.has_hook || state.letter.is_some();
