@@ -13,7 +13,7 @@ use inbox_runtime::__internal::{
     BatchLimits, CallError, Handler, HandlerFuture, HandlerSpec, Hooks,
 };
 use inbox_runtime::extract::{Incoming, Requirements};
-use inbox_runtime::{InboxBuilder, InboxDatabase, Steps, Tx};
+use inbox_runtime::{Envelope, InboxBuilder, InboxDatabase, Steps, Tx};
 
 /// How many messages may share a transaction.
 const SHARING: usize = 16;
@@ -68,6 +68,18 @@ pub fn in_one_transaction() -> RangeInclusive<usize> {
 #[must_use]
 pub fn is_shared() -> bool {
     in_one_transaction() != (1..=1)
+}
+
+/// Returns an order for a test that holds several handlers and counts their runs.
+///
+/// A shared transaction runs again if it meets a lock, so in that mode each order has its own account.
+#[must_use]
+pub fn held_order(id: &str) -> Envelope {
+    let mut order = crate::order(id);
+    if Dispatch::of_this_run() == Dispatch::Shared {
+        order.payload = format!(r#"{{"account":"{id}","amount":100}}"#).into();
+    }
+    order
 }
 
 /// Returns how often a handler may run for a message that would run `alone` times in its own transaction.

@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_core::adapter::{BrokerInfo, ConsumerLimits, Publisher as _, Source};
-use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction, is_shared};
+use inbox_guarantees::dispatch::{
+    Serve as _, assert_runs, held_order, in_one_transaction, is_shared,
+};
 use inbox_guarantees::nats::{CONSUMER, TestStream, nanoseconds};
 use inbox_guarantees::proxy::FaultProxy;
 use inbox_guarantees::recorded::Record;
@@ -137,7 +139,7 @@ async fn in_flight_and_queued_messages_are_extended_and_delivered_once() {
     let runs = Runs::new();
     let ids: Vec<_> = (0..8).map(|n| format!("slow-{n}")).collect();
     for id in &ids {
-        stream.publish(order(id)).await;
+        stream.publish(held_order(id)).await;
     }
     let (inbox, record) = inbox(&sandbox, &runs, stream.source());
     let workers = 4;
@@ -330,7 +332,7 @@ async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
     let all = 20 + workers;
     let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
     for id in &ids {
-        stream.publish(order(id)).await;
+        stream.publish(held_order(id)).await;
     }
     let (inbox, record) = inbox(&sandbox, &runs, stream.source());
     // The prefetch is not full, so a pull is still open at shutdown.

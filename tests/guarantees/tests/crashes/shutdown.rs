@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use inbox_guarantees::dispatch::{Serve as _, in_one_transaction, is_shared};
+use inbox_guarantees::dispatch::{Serve as _, held_order, in_one_transaction, is_shared};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, eventually, on_each_database_tiered,
     order, workers,
@@ -76,7 +76,7 @@ on_each_database_tiered!(
             .await
             .unwrap();
         for number in 0..running_at_once + PREFETCHED {
-            sandbox.publish(order(&format!("m-{number}")));
+            sandbox.publish(held_order(&format!("m-{number}")));
         }
         // One more, which stays with the broker.
         sandbox.publish(order("later"));

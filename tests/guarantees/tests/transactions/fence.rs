@@ -479,8 +479,12 @@ mod on_postgres {
     async fn discard_all_is_not_taken_for_success() {
         let inside = of([swallow("DISCARD ALL")]).await;
         inside.refused(&["DISCARD ALL"]).await;
-        let after = of([run("ROLLBACK"), run("DISCARD ALL")]).await;
-        after.parked(&["does not exist"]).await;
+        // This makes the session writable outside a transaction, which the threat model does not cover. In a shared
+        // transaction, the next message would write there.
+        if !is_shared() {
+            let after = of([run("ROLLBACK"), run("DISCARD ALL")]).await;
+            after.parked(&["does not exist"]).await;
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
