@@ -43,6 +43,12 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Whether a subquery in FROM can refer to the tables before it.
     const HAS_LATERAL: bool = false;
 
+    /// Whether an index can cover only some rows. If not, it begins with the column that would select them.
+    const HAS_PARTIAL_INDEXES: bool = true;
+
+    /// The condition that a dead letter was not erased, as the index of replayed ones states it.
+    const IS_UNERASED_LETTER: &str = "headers <> 'erased'";
+
     /// Whether an INSERT can have RETURNING.
     const HAS_RETURNING: bool = true;
 
@@ -70,6 +76,18 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
 
     /// Returns a literal to compare with a text column.
     fn text_literal(text: &str) -> String;
+
+    /// Returns an expression that joins texts, and is NULL if any of them is.
+    #[must_use]
+    fn concat(parts: &[&str]) -> String {
+        format!("({})", parts.join(" || "))
+    }
+
+    /// Returns the hint that makes a correlated subquery read the index of due messages, if the server needs one. The
+    /// subquery must then rely on the order of that index, and cannot start in the middle of a consumer's rows.
+    fn due_index_hint(_statements: &Self::Statements) -> Option<&str> {
+        None
+    }
 
     /// Returns an expression for the current time plus `microseconds`.
     fn now_plus(microseconds: &str) -> String;
@@ -110,6 +128,11 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
         let changes = list(changes, |(column, value)| format!("{column} = {value}"));
         format!("ON CONFLICT ({key}) DO UPDATE SET {changes} WHERE {condition}")
     }
+}
+
+/// Precedes a query with [`Dialect::BY_INDEX`]. Statements that are sent together share a transaction.
+pub(in crate::db) fn by_index<Db: Dialect>(select: &str) -> String {
+    [Db::BY_INDEX, &[select]].concat().join("; ")
 }
 
 pub(in crate::db) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {

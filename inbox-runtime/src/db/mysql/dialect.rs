@@ -28,6 +28,8 @@ pub(crate) struct Statements {
     pub(super) shared_sql: SharedSql,
     pub(super) rowwise_sql: RowwiseSql,
     pub(super) flavor: Flavor,
+    /// `None` if the messages table lacks the index of due messages.
+    pub(super) due_index_hint: Option<String>,
 }
 
 impl Dialect for MySql {
@@ -41,6 +43,8 @@ impl Dialect for MySql {
         SUBSTRING_INDEX(SUBSTRING_INDEX(message_id, X'1F', -2), X'1F', 1), NULL)";
     const UPDATES_FROM_ITSELF: bool = false;
     const HAS_RETURNING: bool = false;
+    const HAS_PARTIAL_INDEXES: bool = false;
+    const IS_UNERASED_LETTER: &str = "has_payload = 1";
 
     fn address(options: &sqlx::mysql::MySqlConnectOptions, schema: &str) -> String {
         format!("{}:{}/{schema}", options.get_host(), options.get_port())
@@ -62,6 +66,15 @@ impl Dialect for MySql {
 
     fn text_literal(text: &str) -> String {
         binary(text)
+    }
+
+    fn concat(parts: &[&str]) -> String {
+        format!("CONCAT({})", parts.join(", "))
+    }
+
+    /// With ORDER BY, or without the hint, both servers may read all pending rows once for each consumer.
+    fn due_index_hint(statements: &Statements) -> Option<&str> {
+        statements.due_index_hint.as_deref()
     }
 
     fn now_plus(microseconds: &str) -> String {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::__internal::{Backend as _, Isolation};
-use inbox_core::schema::Tables;
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};
@@ -19,7 +19,7 @@ use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::{RowwiseSql, SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
-use crate::db::startup::schema::check_tables;
+use crate::db::startup::schema::{Catalog as _, check_tables};
 
 /// Below this `max_allowed_packet`, a message is likely to be too large to store as a dead letter.
 const SMALL_PACKET: u64 = 16 * 1024 * 1024;
@@ -45,10 +45,12 @@ pub(super) async fn inspect(
             "the pool's connections have no database: set one in the URL, or with `.schema(..)`",
         )],
     };
+    let database = database.unwrap_or_default();
+    let due_index_hint = due_index_hint(conn, tables, &database, &mut findings).await?;
     findings.extend(check_engines(conn).await?);
     check_server(&settings, flavor, options, &mut findings);
     check_sessions(&settings, &mut findings);
-    let names = TableNames::new::<MySql>(tables, &database.unwrap_or_default());
+    let names = TableNames::new::<MySql>(tables, &database);
     let files = SqlFiles::new(SQL_FILES, &names);
     let statements = Statements {
         sql: MySqlSql::load(&files)?,
@@ -56,6 +58,7 @@ pub(super) async fn inspect(
         rowwise_sql: RowwiseSql::load(&files)?,
         tables: names,
         flavor,
+        due_index_hint,
     };
     // Otherwise this check would fail for a reason that was already reported.
     if flavor.is_supported() && settings.is_on("autocommit") {
@@ -69,6 +72,29 @@ pub(super) async fn inspect(
             "max_allowed_packet",
         ),
     })
+}
+
+/// Finds the index of due messages by its columns, because a renamed table keeps the names of its indexes.
+async fn due_index_hint(
+    conn: &mut MySqlConnection,
+    tables: &Tables,
+    database: &str,
+    findings: &mut Vec<Finding>,
+) -> sqlx::Result<Option<String>> {
+    const COLUMNS: [&str; 4] = ["status", "consumer_name", "is_retry", "next_attempt_at"];
+    let name = tables.name(TableKind::Messages);
+    let Some(Ok(table)) = MySql::describe(conn, database, name).await? else {
+        return Ok(None);
+    };
+    let index = table.indexes.iter().find(|index| index.parts == COLUMNS);
+    if index.is_none() {
+        findings.push(Finding::warning(format!(
+            "the table {name:?} has no index on ({}), so each poll reads all of its rows; create the one that \
+             `inbox migrate --print` shows",
+            COLUMNS.join(", ")
+        )));
+    }
+    Ok(index.map(|index| format!("FORCE INDEX ({})", MySql::quoted(&index.name))))
 }
 
 /// Returns the database that holds the tables: the configured schema, or else the connection's database.

@@ -87,7 +87,7 @@ pub(super) fn bare(literal: &str) -> &str {
 }
 
 pub(crate) struct Index {
-    pub(super) name: String,
+    pub(in crate::db) name: String,
     pub(super) is_unique: bool,
     /// Why the index lets some duplicates through. This is harmless if another key rejects them.
     pub(super) gap: Option<String>,

@@ -1,13 +1,13 @@
 //! Finds the messages that are due. Each statement runs outside any transaction.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, SystemTime};
 
 use super::lease::{is_due, is_expired};
 use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
-use crate::db::driver::dialect::{Dialect, list};
-use crate::db::driver::query::one_row;
+use crate::db::driver::dialect::{Dialect, by_index, list};
+use crate::db::driver::query::all_rows;
 use crate::db::driver::time::from_micros;
 use crate::db::tables::position::{Position, due_time};
 use crate::db::tables::standbys::{RecordedStandbys, Standbys};
@@ -35,46 +35,77 @@ pub(crate) struct Poll {
     pub(crate) next_due: Option<Duration>,
 }
 
+/// On MySQL, how long a row may have been due for the poll to look behind it, in microseconds.
+const MAX_SCANNED_LAG: u32 = 1_000_000;
+
 // These queries have no parameters, so they are planned for the table's current size and are safe behind a pooler.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Checks for work without taking locks.
     ///
-    /// Only messages that became due since `from` are found. Only a full poll looks for the reaper's work.
+    /// Only messages that became due since `from` are found. Only a full poll looks for the reaper's work. A consumer
+    /// without a record is left out until its process has written that again.
     pub(crate) async fn poll(
         &mut self,
         consumers: &[Subscriptions],
         from: Position,
     ) -> sqlx::Result<Poll> {
-        let (due_time, since) = (due_time::<Db>(), from.since::<Db>());
-        let (table, now, is_due) = (self.table, Db::CURRENT_TIME, is_due::<Db>());
+        let select = self.select_lanes(consumers, from);
+        let rows = all_rows::<Db>(self.conn, by_index::<Db>(&select)).await?;
+        let first = rows.first().ok_or(sqlx::Error::RowNotFound)?;
+        let now: i64 = first.integer("polled_at")?;
+        let mut poll = Poll {
+            now: from_micros(now),
+            horizon: Position::horizon(now),
+            has_stale: first.flag("has_stale")?,
+            first_due: vec![[None; 2]; consumers.len()],
+            paused: BTreeSet::new(),
+            standbys: RecordedStandbys::new(),
+            breaker_closings: BTreeSet::new(),
+            next_due: None,
+        };
+        let names = consumers.iter().map(|it| it.consumer.as_str());
+        let mut lanes = HashMap::<_, _>::from_iter(names.zip(&mut poll.first_due));
+        for row in &rows {
+            let consumer = row.text("lane")?;
+            let Some(first_due) = lanes.get_mut(&*consumer) else {
+                continue;
+            };
+            let is_paused = row.flag("is_paused")?;
+            for column in ["first_at", "next_at"] {
+                match row.optional_integer(column)? {
+                    Some(time) if time > now => {
+                        let wait = Duration::from_micros(time.abs_diff(now));
+                        poll.next_due = Some(poll.next_due.map_or(wait, |it| it.min(wait)));
+                    }
+                    Some(time) if !is_paused => {
+                        first_due[usize::from(row.flag("retries")?)]
+                            .get_or_insert(Position::at(time));
+                    }
+                    _ => {}
+                }
+            }
+            if let Some(time) = row.optional_time("closed_at")? {
+                poll.breaker_closings.insert((consumer.clone(), time));
+            }
+            if let Some(required) = Standbys::read(row, "standbys")? {
+                let owner = Owner::Consumer(consumer.clone());
+                poll.standbys.insert(owner, required);
+            }
+            if is_paused {
+                poll.paused.insert(consumer);
+            }
+        }
+        Ok(poll)
+    }
+
+    /// Selects two rows for each consumer: one for its new messages, and one for its retries.
+    ///
+    /// `first_at` is the due time of the first message that this process can take or that is not due yet. If that one
+    /// is due, `next_at` is the time of the first that is not.
+    fn select_lanes(&self, consumers: &[Subscriptions], from: Position) -> String {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
         let records = &Db::table_names(self.statements).consumers;
-        // An operator may have postponed a row to a time that cannot be converted to a number, such as 'infinity'.
-        let in_a_day = Db::now_plus("86400000000");
-        let of_each = list(consumers, |subscriptions| {
-            let (name, is_subscribed) = (
-                Db::text_literal(&subscriptions.consumer),
-                subscriptions.condition::<Db>(),
-            );
-            let first_and_next = list([0, 1], |is_retry| {
-                let pending = format!(
-                    "FROM {table} WHERE status = {Pending} AND consumer_name = {name} AND is_retry = {is_retry}"
-                );
-                format!(
-                    "(SELECT {due_time} {pending} AND {is_due} AND {since} AND {is_subscribed} \
-                      ORDER BY next_attempt_at LIMIT 1), \
-                     (SELECT {time} {pending} AND next_attempt_at > {now} AND next_attempt_at < {in_a_day} \
-                      ORDER BY next_attempt_at LIMIT 1)",
-                    time = Db::epoch_microseconds("next_attempt_at"),
-                )
-            });
-            format!(
-                "{first_and_next}, \
-                 (SELECT 1 FROM {records} WHERE consumer_name = {name} AND paused_at IS NOT NULL), \
-                 (SELECT {closed_at} FROM {records} WHERE consumer_name = {name}), \
-                 (SELECT standbys FROM {records} WHERE consumer_name = {name})",
-                closed_at = Db::epoch_microseconds("breaker_closed_at"),
-            )
-        });
+        let names = list(consumers, |it| Db::text_literal(&it.consumer));
         let has_stale = match from == Position::START {
             true => format!(
                 "(SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {} ORDER BY claimed_at LIMIT 1)",
@@ -82,49 +113,47 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             ),
             false => "0".to_owned(),
         };
-        // The last column makes the query fail on a read-only database, which then counts as unavailable.
-        let select = format!(
-            "SELECT {time}, {has_stale}, {of_each}, (SELECT 1 FROM {table} WHERE FALSE {for_update})",
-            for_update = Db::FOR_UPDATE,
-            time = Db::epoch_microseconds(now),
+        // An operator may have postponed a row to a time that cannot be converted to a number, such as 'infinity'.
+        let time = format!(
+            "CASE WHEN next_attempt_at < {} THEN {} END",
+            Db::now_plus("86400000000"),
+            due_time::<Db>()
         );
-        let row = one_row::<Db>(self.conn, select).await?;
-        let (mut first_due, mut times, mut paused) = (Vec::new(), Vec::new(), BTreeSet::new());
-        let mut standbys = RecordedStandbys::new();
-        let mut breaker_closings = BTreeSet::new();
-        for (Subscriptions { consumer, .. }, column) in consumers.iter().zip((2..).step_by(7)) {
-            if let Some(time) = row.optional_integer(column + 5)? {
-                breaker_closings.insert((consumer.clone(), from_micros(time)));
-            }
-            if let Some(required) = Standbys::read(&row, column + 6)? {
-                standbys.insert(Owner::Consumer(consumer.clone()), required);
-            }
-            let is_paused = row.flag(column + 4)?;
-            let due = [
-                row.optional_integer(column)?,
-                row.optional_integer(column + 2)?,
-            ];
-            first_due.push(due.map(|time| time.filter(|_| !is_paused).map(Position::at)));
-            for next in [column + 1, column + 3] {
-                times.extend(row.optional_integer(next)?.map(from_micros));
-            }
-            if is_paused {
-                paused.insert(consumer.clone());
-            }
-        }
-        let now = from_micros(row.integer(0)?);
-        Ok(Poll {
-            now,
-            horizon: Position::horizon(row.integer(0)?),
-            has_stale: row.flag(1)?,
-            first_due,
-            paused,
-            standbys,
-            breaker_closings,
-            next_due: times
-                .iter()
-                .filter_map(|time| time.duration_since(now).ok())
-                .min(),
-        })
+        let hint = Db::due_index_hint(self.statements);
+        let first_where = |consumer: &str, condition: &str| {
+            format!(
+                "(SELECT {time} FROM {table} {} WHERE status = {Pending} AND consumer_name = {consumer} \
+                 AND is_retry = retries AND {condition} {} LIMIT 1)",
+                hint.unwrap_or_default(),
+                hint.map_or("ORDER BY next_attempt_at", |_| ""),
+            )
+        };
+        let is_candidate = format!(
+            "{} AND (next_attempt_at > {now} OR {} AND {})",
+            from.since::<Db>(),
+            is_due::<Db>(),
+            Subscriptions::condition::<Db>(consumers),
+        );
+        // MySQL would read the whole backlog to get behind it. A later poll finds the message in time or soon after.
+        let is_recent = hint.map(|_| format!("AND first_at > polled_at - {MAX_SCANNED_LAG}"));
+        // The LIMIT keeps the server from repeating a subquery for each use of its column. The last column makes the
+        // query fail on a read-only database, which then counts as unavailable.
+        format!(
+            "SELECT lanes.*, CASE WHEN first_at <= polled_at {is_recent} THEN {next} END AS next_at, \
+                 {has_stale} AS has_stale, (SELECT 1 FROM {table} WHERE FALSE {for_update}) AS unused \
+             FROM ( \
+                 SELECT polled_at, recorded.consumer_name AS lane, retries, standbys, {closed_at} AS closed_at, \
+                     CASE WHEN paused_at IS NULL THEN 0 ELSE 1 END AS is_paused, {first} AS first_at \
+                 FROM (SELECT {polled_at} AS polled_at, 0 AS retries UNION ALL SELECT {polled_at}, 1) AS kinds \
+                 LEFT JOIN {records} AS recorded ON recorded.consumer_name IN ({names}) LIMIT {limit} \
+             ) AS lanes",
+            is_recent = is_recent.unwrap_or_default(),
+            first = first_where("recorded.consumer_name", &is_candidate),
+            next = first_where("lane", &format!("next_attempt_at > {now}")),
+            for_update = Db::FOR_UPDATE,
+            closed_at = Db::epoch_microseconds("breaker_closed_at"),
+            polled_at = Db::epoch_microseconds(now),
+            limit = 2 * consumers.len().max(1),
+        )
     }
 }

@@ -1,8 +1,11 @@
 //! Stores and leases messages on databases without arrays.
 
+use std::slice;
+
 use super::lease::{LeaseTerms, LeasedMessage, Nonce};
 use super::message::{NewMessage, StoredKey};
 use super::rows::StoredRows;
+use super::subscriptions::Subscriptions;
 use crate::db::database::{Backend, Storing};
 use crate::db::driver::dialect::{Dialect, id_list, list, time_literal};
 use crate::db::driver::query::Query;
@@ -71,7 +74,7 @@ pub(in crate::db) async fn lease_rowwise<Db: Storing>(
             .advance_finished(&terms.subscriptions.consumer, terms.finished, terms.reached)
             .await?;
     }
-    let is_subscribed = terms.subscriptions.condition::<Db>();
+    let is_subscribed = Subscriptions::condition::<Db>(slice::from_ref(terms.subscriptions));
     let select = Query::<Db>::new(sql.select_due.fill(&[
         ("is_subscribed", &is_subscribed),
         ("is_retry", if terms.is_retry { "1" } else { "0" }),

@@ -24,18 +24,32 @@ pub(crate) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Returns the condition that the process may lease a row of the consumer. PostgreSQL's `lease` repeats it.
-    pub(super) fn condition<Db: Dialect>(&self) -> String {
-        let literals = |names: &BTreeSet<String>| list(names, |name| Db::text_literal(name));
-        let mut has_handler = format!("source IN ({})", literals(&self.sources));
-        for (source, name) in &self.types {
-            let (source, name) = (Db::text_literal(source), Db::text_literal(name));
-            has_handler += &format!(" OR source = {source} AND message_type = {name}");
+    /// Returns the condition that the process may lease a row of one of these consumers. PostgreSQL's `lease` repeats
+    /// it.
+    ///
+    /// Names are compared joined together, so that only the lists grow with the number of consumers.
+    pub(super) fn condition<Db: Dialect>(all: &[Self]) -> String {
+        const SEPARATOR: &str = "\u{1f}";
+        let is_listed = |columns: &[&str], rows: Vec<String>| {
+            let separator = Db::text_literal(SEPARATOR);
+            let parts = Vec::from_iter(columns.iter().flat_map(|column| [&*separator, column]));
+            let literals = list(rows, |row| Db::text_literal(&row));
+            format!("{} IN ({literals})", Db::concat(&parts[1..]))
+        };
+        let (mut sources, mut types, mut identifies) = (Vec::new(), Vec::new(), Vec::new());
+        for one in all {
+            let joined = |name: &String| [&*one.consumer, name].join(SEPARATOR);
+            sources.extend(one.sources.iter().map(joined));
+            identifies.extend(one.identifies.iter().map(joined));
+            let with_type = |(source, name): &(_, String)| joined(source) + SEPARATOR + name;
+            types.extend(one.types.iter().map(with_type));
         }
         // COALESCE hides the condition from the planner, which would expect few matches and sort the whole backlog.
         format!(
-            "COALESCE(({has_handler} OR recipients IS NOT NULL) AND (message_id IS NOT NULL OR source IN ({})), FALSE)",
-            literals(&self.identifies)
+            "COALESCE(({} OR {} OR recipients IS NOT NULL) AND (message_id IS NOT NULL OR {}), FALSE)",
+            is_listed(&["consumer_name", "source"], sources),
+            is_listed(&["consumer_name", "source", "message_type"], types),
+            is_listed(&["consumer_name", "source"], identifies),
         )
     }
 
