@@ -15,10 +15,19 @@ use crate::stopwatch::Taken;
 use crate::workload::{WORKERS, Work, read};
 
 const ABOUT: &str = "\
-Compare these rows with `stored` in the first table. They run apalis-postgres 1.0.0, graphile_worker 0.14.1 and sqlxmq
-0.6.0 with 4 handlers, from enqueuing the first job to committing the last effect. The queues are tuned: they fetch 100
-jobs at a time, and do not ping connections. Unlike in the first table, each turn starts with new connections. Without a
-claim, a message that is delivered twice takes effect twice.";
+Compare these rows with `stored` in the first table. They run apalis-postgres 1.0.0, graphile_worker 0.14.1, sqlxmq
+0.6.0 and riverqueue 0.5.0 with 4 handlers, from enqueuing the first job to committing the last effect. The queues are
+tuned: they fetch 100 jobs at a time, and do not ping connections. River instead has 64 jobs in flight on the same pool,
+and waits 1 ms between fetches. Unlike in the first table, each turn starts with new connections.
+
+They do not guarantee the same:
+
+| rows | after a crash | if a message is delivered twice |
+|---|---|---|
+| without a claim | The effect can be applied twice, except with sqlxmq. | The effect is applied twice. |
+| with a claim | The claim skips a job that runs again. | It is skipped until you delete the claim. |
+| `river` | A job completes with its effect. | It is skipped while its job is kept: 24 hours by default. |
+| `stored` | A message completes with its effect. | It is skipped for the retention: 15 days by default. |";
 
 /// How a queue is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +36,8 @@ enum Usage {
     OneByOne,
     /// Many jobs are enqueued with one statement, and the handler claims each message first.
     Claiming,
+    /// Many jobs are enqueued with one statement, and the queue itself rejects duplicates.
+    Unique,
 }
 
 pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
@@ -34,6 +45,9 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         let description = match usage {
             Usage::OneByOne => "Enqueued one by one, without a claim",
             Usage::Claiming => "Enqueued 100 at a time, with a claim",
+            Usage::Unique => {
+                "Enqueued 100 at a time, as unique jobs that complete in the handler's transaction"
+            }
         };
         Row::new(name, description, compare(database, options, queue, usage))
     };
@@ -47,6 +61,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
             row("apalis-bulk", "apalis-postgres", Usage::Claiming),
             row("graphile", "graphile_worker", Usage::OneByOne),
             row("graphile-bulk", "graphile_worker", Usage::Claiming),
+            row("river", "riverqueue", Usage::Unique),
             row("sqlxmq", "sqlxmq", Usage::OneByOne),
             row("sqlxmq-bulk", "sqlxmq", Usage::Claiming),
         ],

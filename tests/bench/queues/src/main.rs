@@ -5,6 +5,7 @@
 
 mod on_apalis;
 mod on_graphile;
+mod on_river;
 mod on_sqlxmq;
 mod run;
 
@@ -16,6 +17,7 @@ async fn main() -> Result<()> {
     match run.queue.as_str() {
         "apalis-postgres" => on_apalis::measure(run).await,
         "graphile_worker" => on_graphile::measure(run).await,
+        "riverqueue" => on_river::measure(run).await,
         "sqlxmq" => on_sqlxmq::measure(run).await,
         other => Err(format!("there is no queue `{other}`").into()),
     }
