@@ -1,8 +1,10 @@
-//! Measures how the cost of a claim changes as its table grows. `docs/growth.md` explains the measurements.
+//! Measures how the cost of a claim, and of idle processes, changes as the tables grow. `docs/growth.md` explains the
+//! measurements.
 
 mod claims;
 mod consumer;
 mod dropping;
+mod idle;
 mod latencies;
 mod line;
 mod plot;
@@ -11,6 +13,7 @@ mod table;
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use crate::Result;
 use crate::database::Database;
@@ -30,6 +33,8 @@ struct Options {
     rounds: usize,
     dropped_rows: i64,
     drops: usize,
+    /// How long idle processes are watched.
+    idle: Duration,
     write_docs: bool,
 }
 
@@ -42,6 +47,7 @@ impl Options {
             rounds: if quick { 1 } else { 7 },
             dropped_rows: if quick { 500_000 } else { 5_000_000 },
             drops: if quick { 1 } else { 3 },
+            idle: Duration::from_mins(if quick { 1 } else { 2 }),
             write_docs: false,
         };
         let mut arguments = arguments.iter();
@@ -84,6 +90,7 @@ async fn bench() -> Result<()> {
         version: server.version().to_owned(),
         cores: std::thread::available_parallelism()?.get(),
         memory: bytes_in("/proc/meminfo", "MemTotal:")?,
+        idle: idle::measure(&mut server, options.idle).await?,
         drops: dropping::measure(&mut server, &options).await?,
         layouts: claims::measure(&mut server, &options).await?,
         options,

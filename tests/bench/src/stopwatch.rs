@@ -153,7 +153,7 @@ pub(crate) fn family_time(head: Pid) -> Result<Duration> {
 }
 
 /// Returns the CPU time of a process's main thread. Ticks are too coarse for a connection that uses only a few.
-fn thread_time(pid: u32) -> Option<Duration> {
+pub(crate) fn thread_time(pid: u32) -> Option<Duration> {
     let text = fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
     let nanoseconds = text.split(' ').next()?.parse().ok()?;
     Some(Duration::from_nanos(nanoseconds))

@@ -3,6 +3,7 @@
 use super::claims::{Layouts, Run};
 use super::consumer::WORKERS;
 use super::dropping::Round;
+use super::idle::Cost;
 use super::{Options, size_name};
 use crate::results::Spread;
 
@@ -15,6 +16,7 @@ pub(super) struct Report {
     pub(super) memory: f64,
     pub(super) layouts: Layouts,
     pub(super) drops: Vec<Round>,
+    pub(super) idle: Vec<Cost>,
 }
 
 impl Report {
@@ -24,6 +26,8 @@ impl Report {
             targets = self.targets(),
             sizes = self.sizes(),
             drops = self.drops(),
+            idle = self.idle(),
+            watched = self.options.idle.as_secs(),
             dropped = size_name(self.options.dropped_rows),
             claims = size_name(self.options.claims as i64),
             rounds = self.options.rounds,
@@ -99,6 +103,22 @@ impl Report {
             }
         }
         lines.join("\n")
+    }
+
+    fn idle(&self) -> String {
+        let lines = self.idle.iter().map(|cost| {
+            format!(
+                "| {} | {} | {} | {:.1} | {:.1} | {:.0} | {:.0} |",
+                cost.fleet.processes,
+                cost.fleet.consumers,
+                cost.fleet.tables,
+                cost.millis,
+                cost.millis / self.idle[0].millis,
+                cost.pages_per_second,
+                cost.pages_per_status,
+            )
+        });
+        Vec::from_iter(lines).join("\n")
     }
 
     fn drops(&self) -> String {

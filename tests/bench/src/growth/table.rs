@@ -152,7 +152,7 @@ pub(super) struct Statistics {
     pub(super) bytes: i64,
 }
 
-async fn execute(conn: &mut PgConnection, sql: String) -> Result<()> {
+pub(super) async fn execute(conn: &mut PgConnection, sql: String) -> Result<()> {
     conn.execute(sqlx::raw_sql(AssertSqlSafe(sql))).await?;
     Ok(())
 }
