@@ -6,6 +6,7 @@ use std::iter::successors;
 use std::time::{Duration, SystemTime};
 
 use inbox_runtime::Envelope;
+use inbox_runtime::admin::Status;
 use inbox_runtime::monitor::Alert;
 
 /// Longer payloads are truncated for display.
@@ -194,7 +195,11 @@ pub(super) fn bytes(bytes: u64) -> String {
 pub(super) fn alert_title(alert: &Alert) -> String {
     let (kind, subject) = (serde_json::json!(alert.kind), &alert.subject);
     let kind = kind.as_str().unwrap_or_default().replace('_', " ");
-    match subject.consumer.as_ref().or(subject.source.as_ref()) {
+    match [&subject.task, &subject.consumer, &subject.source]
+        .into_iter()
+        .flatten()
+        .next()
+    {
         Some(name) => format!("{kind}: {}", line(name)),
         None => kind,
     }
@@ -206,6 +211,12 @@ pub(super) fn alert_age(alert: &Alert) -> Option<String> {
         "for {}",
         span(alert.since?.elapsed().unwrap_or_default())
     ))
+}
+
+/// Says how old the counts of a status are.
+pub(super) fn counts_age(status: &Status) -> String {
+    let age = status.counted_at.elapsed().unwrap_or_default();
+    format!("The rows in the database were counted {} ago.", span(age))
 }
 
 /// Formats a time like `2026-12-24T02:00:00Z`.

@@ -28,6 +28,7 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
+-- `has_payload` lets the purge find replayed dead letters without reading those that it has erased.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     entry_key       VARBINARY(64) NOT NULL UNIQUE,
@@ -55,7 +56,11 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     created_at      DATETIME(6),
     rerun           TEXT,
     replayed_by     TEXT,
-    KEY inbox_dead_letters_open (message_id(255), consumer_name, replayed_at)
+    has_payload     BOOLEAN AS (headers <> 'erased') STORED,
+    KEY inbox_dead_letters_blocking (message_id(255), consumer_name, replayed_at),
+    KEY inbox_dead_letters_open (discarded_at, replayed_at),
+    KEY inbox_dead_letters_replayed (has_payload, consumer_name, replayed_at),
+    KEY inbox_dead_letters_discarded (consumer_name, discarded_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- Failed attempts per (consumer, message). The row is deleted when the message succeeds.
@@ -211,6 +216,8 @@ CREATE TABLE IF NOT EXISTS inbox_steps (
 --   history    the activity of all processes during 10 seconds, a minute or a quarter of an hour
 --   checkpoint the newest part of the history, and the counters that it includes; the next merge is due at expires_at
 --   trends     each consumer's recent backlog, and since when it has been behind
+--   counts     the number of unfinished messages, as of the last merge
+--   purge      where the purge continues among the rows that it has kept; its next run is due at expires_at
 --   tables     the latest table statistics; the next are due at expires_at
 --   gap        the latest messages that a source missed in one stream or partition; never expires
 --   cleared    the last such gap that an operator cleared; never expires

@@ -54,8 +54,14 @@ CREATE TABLE inbox_dead_letters (
     rerun           TEXT,
     replayed_by     TEXT
 );
-CREATE INDEX inbox_dead_letters_open ON inbox_dead_letters (message_id, consumer_name) WHERE replayed_at IS NULL;
+CREATE INDEX inbox_dead_letters_blocking ON inbox_dead_letters (message_id, consumer_name) WHERE replayed_at IS NULL;
 CREATE INDEX inbox_dead_letters_all ON inbox_dead_letters (message_id);
+-- Counts, lists and the purge use these. No lookup of a message states their conditions, or it could use them too.
+CREATE INDEX inbox_dead_letters_open ON inbox_dead_letters (id) WHERE COALESCE(replayed_at, discarded_at) IS NULL;
+CREATE INDEX inbox_dead_letters_replayed ON inbox_dead_letters (consumer_name, replayed_at)
+    WHERE replayed_at IS NOT NULL AND headers <> 'erased';
+CREATE INDEX inbox_dead_letters_discarded ON inbox_dead_letters (consumer_name, discarded_at)
+    WHERE discarded_at IS NOT NULL;
 
 -- Failed attempts per (consumer, message). The row is deleted when the message succeeds.
 -- `starts` counts attempts that began and never reported a result, which is how crashes are detected.
@@ -215,6 +221,8 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (consumer_name, written_at);
 --   history    the activity of all processes during 10 seconds, a minute or a quarter of an hour
 --   checkpoint the newest part of the history, and the counters that it includes; the next merge is due at expires_at
 --   trends     each consumer's recent backlog, and since when it has been behind
+--   counts     the number of unfinished messages, as of the last merge
+--   purge      where the purge continues among the rows that it has kept; its next run is due at expires_at
 --   tables     the latest table statistics; the next are due at expires_at
 --   gap        the latest messages that a source missed in one stream or partition; never expires
 --   cleared    the last such gap that an operator cleared; never expires

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::behind::behind_alert;
 use super::{Admin, AdminError};
-use crate::db::{InboxDatabase, StatisticsRows, Timestamped};
+use crate::db::{InboxDatabase, RowCounts, Timestamped};
 use crate::observe::{Alert, AlertKind, LastError};
 use crate::reports::documents::{MessageCounts, ProcessReport, elapsed};
 use crate::reports::estimate::{CatchUp, Trends};
@@ -140,18 +140,15 @@ impl<Db: InboxDatabase> Admin<Db> {
     pub(super) async fn activity(
         &self,
         reports: &[Timestamped<ProcessReport>],
+        counts: &RowCounts,
         now: SystemTime,
     ) -> Result<Activity, AdminError> {
-        let counting = self.read(|conn, statements| {
-            Box::pin(async move { StatisticsRows::<Db>::new(conn, *statements).due().await })
-        });
-        let due = counting.await?;
         let mut paused = self.consumer_rows().await?;
         paused.retain(|it| it.paused_at.is_some());
         let mut trends: Trends = self.latest_report().await?;
         let hour = self.buckets(Resolution::Minute, reports, now).await?;
 
-        let mut fleet = Fleet::new(reports, &due, now);
+        let mut fleet = Fleet::new(reports, &counts.due, now);
         for record in &paused {
             fleet.consumers.entry(&record.name).or_default();
         }
@@ -162,7 +159,13 @@ impl<Db: InboxDatabase> Admin<Db> {
                 consumer.load(is_paused),
                 trends.swap_remove(name).unwrap_or_default(),
             );
-            trend.observe(now, load);
+            // An old count under a new time would look like a backlog that has stopped moving.
+            let observed_at = if consumer.due > 0 {
+                counts.counted_at
+            } else {
+                now
+            };
+            trend.observe(observed_at, load);
             let state = if is_paused {
                 ConsumerState::Paused
             } else if consumer.running.is_empty() {

@@ -5,17 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError, TableStats};
 use crate::db::{
-    Destinations, InboxDatabase, OutboxSize, StatisticsRows, StoredMessage, Timestamped, Unfinished,
+    Destinations, InboxDatabase, OutboxSize, RowCounts, Stalled, StoredMessage, Timestamped,
 };
 use crate::maintenance::{nodes, partitions};
 use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
 use crate::reports::documents::ProcessReport;
 use crate::settings::is_same_queue;
 use crate::wording::{count_of, format_duration, list};
-
-/// How long a message may be due, and how long it may be delayed, without an alert.
-const MAX_LAG: Duration = Duration::from_mins(5);
-const MAX_DELAY: Duration = Duration::from_hours(1);
 
 /// How long a row may be expired without an alert, unless the purge runs rarely.
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
@@ -34,82 +30,6 @@ impl<Db: InboxDatabase> Admin<Db> {
                 detail,
             )
         }))
-    }
-
-    /// Finds dead letters, blocked keys and problems with the outbox.
-    pub(super) async fn unfinished_alerts(
-        &self,
-        unfinished: &Unfinished,
-        running: &[&ProcessReport],
-        now: SystemTime,
-    ) -> Result<Vec<Alert>, AdminError> {
-        let mut alerts = Vec::new();
-        let describe = |count, total, noun| match total {
-            OutboxSize::MAX_COUNT => format!("at least {}", count_of(count, noun)),
-            _ => count_of(count, noun),
-        };
-        if unfinished.dead_letters > 0 {
-            let counting = self.read(|conn, statements| {
-                Box::pin(async move {
-                    StatisticsRows::<Db>::new(conn, *statements)
-                        .dead_letters()
-                        .await
-                })
-            });
-            for found in counting.await? {
-                let count = describe(found.count, unfinished.dead_letters, "open dead letter");
-                let detail = match &found.consumer {
-                    Some(name) => format!("the consumer `{name}` has {count} to replay or discard"),
-                    None => format!("{count} reached no consumer; replay or discard each"),
-                };
-                let subject = Subject {
-                    consumer: found.consumer,
-                    ..Subject::default()
-                };
-                alerts.push(Alert::new(
-                    AlertKind::DeadLetters,
-                    subject,
-                    Some(found.since),
-                    detail,
-                ));
-            }
-        }
-        if unfinished.blocked_keys > 0 {
-            let counting = self.read(|conn, statements| {
-                Box::pin(async move {
-                    StatisticsRows::<Db>::new(conn, *statements)
-                        .blocked_keys()
-                        .await
-                })
-            });
-            for found in counting.await? {
-                let (name, since) = (found.consumer.unwrap_or_default(), Some(found.since));
-                let count = describe(found.count, unfinished.blocked_keys, "ordering key");
-                let detail = format!("the consumer `{name}` has {count} blocked by dead letters");
-                alerts.push(about(&name, AlertKind::BlockedKeys, since, detail));
-            }
-        }
-        // Without a relay, a resend never fails, so the lag does not show it.
-        if unfinished.outbox.resending > 0 && !running.iter().any(|report| report.has_relay) {
-            let detail = "a resend is waiting for a relay with a publisher; start one, or run \
-                `inbox outbox cancel-resend`";
-            let kind = AlertKind::OutboxBehind;
-            alerts.push(Alert::new(
-                kind,
-                Subject::default(),
-                None,
-                detail.to_owned(),
-            ));
-        }
-        for (kind, detail) in outbox_problems(unfinished.outbox) {
-            // The outbox does not record when a message became a dead letter.
-            let since = match kind {
-                AlertKind::OutboxBehind => now.checked_sub(unfinished.outbox.lag),
-                _ => None,
-            };
-            alerts.extend(detail.map(|detail| Alert::new(kind, Subject::default(), since, detail)));
-        }
-        Ok(alerts)
     }
 
     /// Finds paused consumers and problems with partitions.
@@ -148,11 +68,11 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Finds messages that have waited for too long.
     pub(super) async fn waiting_alerts(
         &self,
+        stalled: &[Stalled],
         running: &[&ProcessReport],
     ) -> Result<Vec<Alert>, AdminError> {
         let mut alerts = Vec::new();
-        let stalled = self.read_messages(|rows, _| Box::pin(rows.stalled(MAX_LAG, MAX_DELAY)));
-        for found in stalled.await? {
+        for found in stalled {
             let name = &found.consumer;
             let mut raise = |kind, since, detail| alerts.push(about(name, kind, since, detail));
             let describe = |id, state, limit| {
@@ -176,21 +96,77 @@ impl<Db: InboxDatabase> Admin<Db> {
                     raise(AlertKind::MessageUnmatched, since, detail);
                 } else if !found.is_advancing || running.is_empty() {
                     // A backlog that moves is left to `Behind`, but that alert needs reports.
-                    let detail = describe(id, "has been due for", MAX_LAG);
+                    let detail = describe(id, "has been due for", Stalled::MAX_LAG);
                     raise(AlertKind::MessageOverdue, since, detail);
                 }
             }
             if let Some(id) = found.delayed {
-                let detail = describe(id, "has been failing or postponed for", MAX_DELAY);
+                let detail = describe(id, "has been failing or postponed for", Stalled::MAX_DELAY);
                 raise(AlertKind::MessageDelayed, found.delayed_since, detail);
             }
             if let Some(id) = found.blocking {
-                let detail = describe(id, "will block its ordering key for", MAX_DELAY);
+                let detail = describe(id, "will block its ordering key for", Stalled::MAX_DELAY);
                 raise(AlertKind::MessageBlocking, found.blocking_since, detail);
             }
         }
         Ok(alerts)
     }
+}
+
+/// Finds dead letters, blocked keys and problems with the outbox.
+pub(super) fn unfinished_alerts(counts: &RowCounts, running: &[&ProcessReport]) -> Vec<Alert> {
+    let (unfinished, mut alerts) = (counts.unfinished, Vec::new());
+    let describe = |count, total, noun| match total {
+        OutboxSize::MAX_COUNT => format!("at least {}", count_of(count, noun)),
+        _ => count_of(count, noun),
+    };
+    for found in &counts.dead_letters {
+        let count = describe(found.count, unfinished.dead_letters, "open dead letter");
+        let detail = match &found.consumer {
+            Some(name) => format!("the consumer `{name}` has {count} to replay or discard"),
+            None => format!("{count} reached no consumer; replay or discard each"),
+        };
+        let subject = Subject {
+            consumer: found.consumer.clone(),
+            ..Subject::default()
+        };
+        alerts.push(Alert::new(
+            AlertKind::DeadLetters,
+            subject,
+            Some(found.since),
+            detail,
+        ));
+    }
+    for found in &counts.blocked_keys {
+        let (name, since) = (
+            found.consumer.as_deref().unwrap_or_default(),
+            Some(found.since),
+        );
+        let count = describe(found.count, unfinished.blocked_keys, "ordering key");
+        let detail = format!("the consumer `{name}` has {count} blocked by dead letters");
+        alerts.push(about(name, AlertKind::BlockedKeys, since, detail));
+    }
+    // Without a relay, a resend never fails, so the lag does not show it.
+    if unfinished.outbox.resending > 0 && !running.iter().any(|report| report.has_relay) {
+        let detail = "a resend is waiting for a relay with a publisher; start one, or run \
+            `inbox outbox cancel-resend`";
+        let kind = AlertKind::OutboxBehind;
+        alerts.push(Alert::new(
+            kind,
+            Subject::default(),
+            None,
+            detail.to_owned(),
+        ));
+    }
+    for (kind, detail) in outbox_problems(unfinished.outbox) {
+        // The outbox does not record when a message became a dead letter.
+        let since = match kind {
+            AlertKind::OutboxBehind => counts.counted_at.checked_sub(unfinished.outbox.lag),
+            _ => None,
+        };
+        alerts.extend(detail.map(|detail| Alert::new(kind, Subject::default(), since, detail)));
+    }
+    alerts
 }
 
 fn about(consumer: &str, kind: AlertKind, since: Option<SystemTime>, detail: String) -> Alert {

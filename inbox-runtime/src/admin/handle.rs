@@ -17,7 +17,7 @@ use super::{AdminError, TableStats};
 use crate::connection::ConnectionGuard;
 use crate::context::Context;
 use crate::db::{
-    AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions,
+    AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions, RowCounts,
     SessionConfig, Severity, without_statement_cache,
 };
 use crate::maintenance::inspect;
@@ -73,6 +73,8 @@ pub struct Admin<Db: InboxDatabase> {
     pub(super) begin: Begin,
     /// Table statistics that `status` measured because no inbox had reported recent ones.
     pub(super) cached_stats: Arc<Mutex<Option<CachedStats>>>,
+    /// The same for the counts of unfinished rows.
+    pub(super) cached_counts: Arc<Mutex<Option<Arc<RowCounts>>>>,
 }
 
 type CachedStats = (Instant, Vec<TableStats>);
@@ -158,6 +160,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             session_config,
             begin,
             cached_stats: Arc::default(),
+            cached_counts: Arc::default(),
         }
     }
 
@@ -320,6 +323,7 @@ impl<Db: InboxDatabase> Clone for Admin<Db> {
             session_config: Arc::clone(&self.session_config),
             begin: self.begin,
             cached_stats: Arc::clone(&self.cached_stats),
+            cached_counts: Arc::clone(&self.cached_counts),
         }
     }
 }

@@ -10,6 +10,7 @@ mod activity;
 mod alerts;
 mod behind;
 mod consumers;
+mod counts;
 mod dead_letters;
 mod erase;
 mod error;

@@ -5,9 +5,10 @@ use std::time::{Duration, SystemTime};
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Progress};
 use crate::connection::{ConnectionGuard, with_timeout};
-use crate::db::{Expiry, InboxDatabase, StatisticsRows, read_expiries};
+use crate::db::{Expiry, InboxDatabase, StatisticsRows, oldest_rows, read_expiries};
 use crate::maintenance::partitions;
-use crate::maintenance::purge::{BATCH_LIMIT, Sweep, Swept};
+use crate::maintenance::purge::BATCH_LIMIT;
+use crate::maintenance::sweep::{Sweep, Swept};
 use crate::observe::Clock;
 use crate::settings::PurgePolicy;
 
@@ -29,14 +30,14 @@ const MAX_COUNT: u64 = 1_000_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Expired {
-    /// The number of rows that are older than their retention.
+    /// The number of rows that are older than their retention, and that no dead letter or waiting message needs.
     pub rows: u64,
     /// Whether there may be more, because counting stops at 1,000,000 rows for each consumer and table.
     pub is_capped: bool,
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Counts the rows that a [`purge`](Self::purge) would examine. The filter supports `consumer`.
+    /// Counts the rows that a [`purge`](Self::purge) would delete. The filter supports `consumer`.
     ///
     /// # Errors
     ///
@@ -44,6 +45,9 @@ impl<Db: InboxDatabase> Admin<Db> {
     pub async fn count_expired(&self, filter: &Filter) -> Result<Expired, AdminError> {
         let mut expired = Expired::default();
         for (expiry, cutoff) in self.cutoffs(filter).await? {
+            if !expiry.deletes() {
+                continue;
+            }
             let counting = self.read(|conn, statements| {
                 Box::pin(async move {
                     StatisticsRows::<Db>::new(conn, *statements)
@@ -51,9 +55,9 @@ impl<Db: InboxDatabase> Admin<Db> {
                         .await
                 })
             });
-            let count = counting.await?;
+            let (count, is_capped) = counting.await?;
             expired.rows += count;
-            expired.is_capped |= count == MAX_COUNT;
+            expired.is_capped |= is_capped;
         }
         let now = SystemTime::now();
         for partition in self.partitions().await? {
@@ -71,7 +75,10 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Each consumer's rows expire after its own recorded retention, and rows of a consumer without one are kept. So
     /// are rows that an open dead letter or a waiting message needs. `progress` is called between batches.
     ///
-    /// The filter supports `consumer`. Sent outbox messages belong to none, so only `all_consumers` purges them.
+    /// This runs even if an inbox has just purged, and examines every row that earlier runs have kept.
+    ///
+    /// The filter supports `consumer`. Sent outbox messages and some dead letters belong to none, so only
+    /// `all_consumers` purges them.
     ///
     /// Expired [partitions](Self::partitions) are dropped, which only the owner of the tables may do. The number of
     /// their rows is an estimate.
@@ -111,7 +118,8 @@ impl<Db: InboxDatabase> Admin<Db> {
             );
             let cutoffs = self.cutoffs(filter).await?;
             for (expiry, cutoff) in &cutoffs {
-                let mut sweep = Sweep::new(expiry.clone(), policy);
+                let mut sweep = Sweep::new(expiry.clone(), policy, None);
+                let deleted = |sweep: &Sweep| if expiry.deletes() { sweep.removed } else { 0 };
                 loop {
                     let batch = &sweep.batch(*cutoff);
                     let purging = self.pool.with(|pool| async move {
@@ -125,11 +133,11 @@ impl<Db: InboxDatabase> Admin<Db> {
                     if matches!(sweep.record(purged), Swept::Wholly) {
                         break;
                     }
-                    let done = removed + sweep.removed;
+                    let done = removed + deleted(&sweep);
                     progress(Progress { done, total });
                     tokio::time::sleep(policy.pause).await;
                 }
-                removed += sweep.removed;
+                removed += deleted(&sweep);
             }
             for (expiry, cutoff) in cutoffs.iter().filter(|(expiry, _)| expiry.has_partitions) {
                 removed += self
@@ -146,7 +154,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
     }
 
-    /// Returns each recorded retention with its cutoff, using the earlier of the database and local clocks.
+    /// Returns each retention that has expired rows or partitions, with its cutoff by the earlier of the two clocks.
     async fn cutoffs(&self, filter: &Filter) -> Result<Vec<(Expiry, SystemTime)>, AdminError> {
         check_filter(filter, "purging", &[&["consumer"]])?;
         if let Some(name) = &filter.consumer {
@@ -156,11 +164,22 @@ impl<Db: InboxDatabase> Admin<Db> {
             self.read(|conn, statements| Box::pin(read_expiries::<Db>(conn, *statements)));
         let mut expiries = reading.await?;
         if let Some(name) = &filter.consumer {
-            expiries.retain(|expiry| expiry.owner.consumer() == Some(name));
+            expiries.retain(|expiry| expiry.consumer.as_ref() == Some(name));
         }
         if expiries.is_empty() {
             return Err(AdminError::NoRetention);
         }
+        let reading = self.read(|conn, statements| {
+            Box::pin(async move {
+                let oldest =
+                    oldest_rows::<Db>(conn, *statements, &expiries, Expiry::max_age).await?;
+                let all = expiries.into_iter().zip(oldest);
+                let expired =
+                    all.filter(|(expiry, oldest)| oldest.is_some() || expiry.has_partitions);
+                Ok(Vec::from_iter(expired.map(|(expiry, _)| expiry)))
+            })
+        });
+        let expiries = reading.await?;
         let clock = Clock::new(Duration::ZERO);
         clock.record(self.now().await?);
         let with_cutoff = |expiry: Expiry| {

@@ -5,9 +5,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
 
-use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
+use super::alerts::{
+    merge, not_running, partly_deployed, purge_behind, stopped_with, unfinished_alerts,
+};
 use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
-use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Timestamped, Unfinished};
+use crate::db::{InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
 use crate::observe::Alert;
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::reporter::measure;
@@ -41,8 +43,12 @@ pub struct Status {
     ///
     /// This is normal for a rare message type, but it can also indicate a wrong `on`, `from` or queue name.
     pub unused_subscriptions: Vec<Subscription>,
-    /// The current number of dead letters, waiting messages and unsent messages.
+    /// The number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
+    /// When the rows behind `unfinished`, the [due](ConsumerStatus::due) messages and their alerts were counted, by the
+    /// database's clock.
+    #[serde(with = "crate::serde_time")]
+    pub counted_at: SystemTime,
     /// The consumers that reported in the last hour, are paused, or have due messages. Messages without a handler are
     /// counted under an empty name.
     pub consumers: BTreeMap<String, ConsumerStatus>,
@@ -118,6 +124,10 @@ pub enum ProcessState {
 impl<Db: InboxDatabase> Admin<Db> {
     /// Returns the alerts, backlog and recent activity of all processes.
     ///
+    /// One running process counts the rows for all readers, every [report](crate::InboxBuilder::report_interval), or up
+    /// to six times less often if that is expensive. This call counts for itself only if those
+    /// [counts](Status::counted_at) are stale, or older than the last action of an operator. It writes nothing.
+    ///
     /// # Errors
     ///
     /// Returns an error if a query fails.
@@ -139,24 +149,19 @@ impl<Db: InboxDatabase> Admin<Db> {
         let now = self.now().await?;
         let mut reports = self.reports::<ProcessReport>(u32::MAX).await?;
         reports.retain(|it| it.age(now) < ProcessReport::LIFETIME);
-        let counting = self.read(|conn, statements| {
-            Box::pin(async move {
-                StatisticsRows::<Db>::new(conn, *statements)
-                    .unfinished()
-                    .await
-            })
-        });
         let (tables, measured_at) = match self.recent_table_stats(now).await {
             Err(_) if node_alert.is_some() => (Vec::new(), now),
             stats => stats?,
         };
         let running = running_reports(&reports, now);
-        let activity = self.activity(&reports, now).boxed().await?;
+        let counts = self.counts(!running.is_empty()).boxed().await?;
+        let activity = self.activity(&reports, &counts, now).boxed().await?;
         let mut status = Status {
             installation: self.installation_of(&running).await?,
             alerts: Vec::new(),
             unused_subscriptions: Vec::new(),
-            unfinished: counting.await?,
+            unfinished: counts.unfinished,
+            counted_at: counts.counted_at,
             consumers: activity.consumers,
             sources: activity.sources,
             processes: Vec::new(),
@@ -169,10 +174,9 @@ impl<Db: InboxDatabase> Admin<Db> {
             not_running(&reports, now),
             activity.alerts,
             partly_deployed(&running),
-            self.unfinished_alerts(&status.unfinished, &running, now)
-                .await?,
+            unfinished_alerts(&counts, &running),
             self.consumer_alerts(&running).await?,
-            self.waiting_alerts(&running).await?,
+            self.waiting_alerts(&counts.stalled, &running).await?,
             Vec::from_iter(purge_behind(&status.tables, measured_at, &reports)),
         ];
         status.alerts = merge(found.concat(), &running);

@@ -807,7 +807,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// dashboard](crate::guide::operating).
     ///
     /// Defaults to 5 seconds, and must be between 100 milliseconds and 1 minute. With `None`, operators do not see this
-    /// process, and it exports no table metrics. Processing is not affected.
+    /// process, it exports no table metrics, and it takes no turns at counting rows for the
+    /// [status](crate::admin::Admin::status). Processing is not affected.
     ///
     /// # Examples
     ///

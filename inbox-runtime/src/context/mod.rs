@@ -3,6 +3,7 @@
 mod classifiers;
 mod exclusive;
 mod sessions;
+mod tasks;
 mod write_pause;
 
 use std::collections::BTreeSet;
@@ -19,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
 pub(crate) use self::sessions::{SessionLimits, SessionPurpose, Sessions, Slot};
+pub(crate) use self::tasks::{is_busy, is_outage};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout};
 use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};

@@ -5,7 +5,7 @@
 //! | `postgres/`, `mysql/`, `sqlite/` | what differs between the databases, in a file for each subject |
 //! | `startup/` | migrations, the checks of tables and settings, and the trial claim |
 //! | `worker/` | a worker's [`Session`], through which the stages of a delivery reach the database |
-//! | `operations/` | work that spans the tables: the purge, searches and statistics |
+//! | `operations/` | work that spans the tables: the purge, searches, counts and statistics |
 //! | `tables/` | the rows of each table, and the SQL that all databases share |
 //! | `values/` | what several tables store, such as a message's content or a failure's text |
 //! | `driver/` | building, sending and reading SQL |
@@ -48,12 +48,15 @@ pub(crate) use driver::guard::ConnectionGuard;
 pub(crate) use driver::query::{Uncached, without_statement_cache};
 #[cfg(feature = "admin")]
 pub(crate) use operations::address::{address, read_server_name};
+pub(crate) use operations::counts::RowCounts;
+pub use operations::counts::Unfinished;
 #[cfg(feature = "admin")]
 pub use operations::find::{MessageRecord, RecordKind};
 #[cfg(feature = "admin")]
 pub(crate) use operations::find::{Search, existing_ids};
-pub(crate) use operations::retention::{Expiry, PurgeBatch, PurgePosition, Purged, read_expiries};
-pub use operations::statistics::Unfinished;
+pub(crate) use operations::retention::{
+    Bookmark, Bookmarks, Expiry, PurgeBatch, PurgePosition, Purged, oldest_rows, read_expiries,
+};
 pub(crate) use operations::statistics::{StatisticsRows, TableSize};
 #[cfg(feature = "testing")]
 pub(crate) use operations::testing::{Due, TestRows};
@@ -89,7 +92,7 @@ pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 #[cfg(feature = "admin")]
 pub use tables::stored::{BlockedKey, ReassignReport, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
-    FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
+    FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind, Stalled,
     StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
 #[cfg(feature = "admin")]

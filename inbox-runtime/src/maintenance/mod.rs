@@ -5,6 +5,8 @@ mod migrate;
 pub(crate) mod nodes;
 pub(crate) mod partitions;
 pub(crate) mod purge;
+pub(crate) mod sweep;
+pub(crate) mod turn;
 
 pub(crate) use inspect::inspect;
 #[cfg(not(test))]

@@ -36,10 +36,13 @@ pub(crate) async fn outage<Db: InboxDatabase>(
 pub(crate) async fn watch<Db: InboxDatabase>(cx: Arc<Context<Db>>) {
     let statements = cx.session_config.statements();
     let interval = cx.settings.report_interval.unwrap_or(DEFAULT_INTERVAL);
+    let mut health = cx.task_health("node probe");
     let watching = async {
         loop {
             tokio::time::sleep(interval).await;
-            match outage(&cx.pool, statements).await {
+            let probed = outage(&cx.pool, statements).await;
+            cx.record_run(&mut health, &probed);
+            match probed {
                 Ok(detail) => cx.monitor.alerts().set(AlertKind::DatabaseNodeDown, detail),
                 // This says nothing about the nodes, so the alert stays as it is.
                 Err(error) => {

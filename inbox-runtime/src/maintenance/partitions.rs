@@ -120,7 +120,7 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
     expiry: &Expiry,
     cutoff: SystemTime,
 ) -> sqlx::Result<u64> {
-    let Some(consumer) = expiry.owner.consumer() else {
+    let Some(consumer) = expiry.consumer.as_deref() else {
         return Ok(0);
     };
     let (mut conn, mut total) = (ConnectionGuard::acquire(pool).await?, 0);

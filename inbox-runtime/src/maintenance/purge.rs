@@ -1,17 +1,20 @@
-//! The task that deletes expired rows. It applies each owner's recorded retention, never this process's settings.
+//! The task that deletes expired rows. It applies each owner's recorded retention, never this process's settings, so
+//! one process can purge for all.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use inbox_core::__internal::ErrorClass;
+use futures_util::FutureExt as _;
 use sqlx::Connection as _;
-use sqlx::pool::PoolConnection;
+use tokio::time::Instant;
 
 use super::partitions;
+use super::sweep::{Sweep, Swept};
+use super::turn::{Turn, take_turn, write_reports};
 use crate::backoff;
-use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
-use crate::context::Context;
-use crate::db::{Expiry, InboxDatabase, PurgeBatch, PurgePosition, Purged, read_expiries};
+use crate::connection::{ConnectionGuard, with_timeout};
+use crate::context::{Context, is_busy};
+use crate::db::{Bookmarks, Expiry, InboxDatabase, Purged, ReportRows, oldest_rows, read_expiries};
 use crate::log_limit::log_limited;
 use crate::settings::PurgePolicy;
 use crate::task::timeout;
@@ -25,111 +28,42 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a run yields to other work when the pool is exhausted.
 const MAX_YIELDS: u32 = 5;
 
-/// The progress of a purge through one owner's rows in one table.
-pub(crate) struct Sweep {
-    expiry: Expiry,
-    limit: u32,
-    from: Option<PurgePosition>,
-    examined: u64,
-    pub(crate) removed: u64,
-    batches: u64,
-}
-
-pub(crate) enum Swept {
-    Partly,
-    Wholly,
-    /// Another process is purging.
-    Elsewhere,
-}
-
-impl Sweep {
-    pub(crate) const fn new(expiry: Expiry, policy: PurgePolicy) -> Self {
-        Self {
-            expiry,
-            limit: policy.rows,
-            from: None,
-            examined: 0,
-            removed: 0,
-            batches: 0,
-        }
-    }
-
-    pub(crate) fn batch(&self, cutoff: SystemTime) -> PurgeBatch<'_> {
-        PurgeBatch {
-            expiry: &self.expiry,
-            cutoff: cutoff.checked_sub(self.expiry.margin).unwrap_or(UNIX_EPOCH),
-            watermark: cutoff,
-            limit: self.limit,
-            from: self.from.as_ref(),
-        }
-    }
-
-    pub(crate) fn record(&mut self, purged: Purged) -> Swept {
-        let Purged::Rows {
-            examined,
-            removed,
-            next,
-        } = purged
-        else {
-            tracing::debug!("another process is purging");
-            return Swept::Elsewhere;
-        };
-        let (rows, consumer) = (self.expiry.rows, self.expiry.owner.consumer());
-        tracing::trace!(?rows, consumer, examined, removed, "purged a batch");
-        self.examined += examined;
-        self.removed += removed;
-        self.batches += 1;
-        self.from = next;
-        // `removed` cannot tell, because expired rows are interleaved with rows that are still needed.
-        if examined >= self.limit.into() {
-            return Swept::Partly;
-        }
-        if self.examined > 0 {
-            tracing::info!(
-                ?rows,
-                consumer,
-                removed = self.removed,
-                kept = self.examined - self.removed,
-                batches = self.batches,
-                "purged expired rows"
-            );
-        }
-        Swept::Wholly
-    }
-}
-
 pub(crate) struct Purge<Db: InboxDatabase> {
     pub(crate) cx: Arc<Context<Db>>,
     pub(crate) policy: PurgePolicy,
 }
 
-/// The reason why a run ended early.
-enum Ended {
-    Stopping,
-    /// The pool is exhausted or a lock is held, so the purge yields.
-    Busy,
-    Failed(sqlx::Error),
+/// What a run has to do.
+struct Plan {
+    /// The rows of which some have expired.
+    expired: Vec<Expiry>,
+    partitioned: Vec<Expiry>,
+    bookmarks: Bookmarks,
 }
 
 impl<Db: InboxDatabase> Purge<Db> {
     /// Runs until shutdown. An open transaction either finishes or has its connection closed.
     pub(crate) async fn run(self) {
+        let cx = &*self.cx;
+        let (mut turn, mut tries) = (Turn::new(cx, "purge"), 0);
         let mut wait = self.policy.first_wait();
-        let mut tries = 0;
-        while self.cx.sleep(wait).await.is_some() {
-            wait = match self.purge(tries).await {
-                Ok(()) => {
+        while cx.sleep(wait).await.is_some() {
+            let taking = self.unless_stopped(self.take_turn(tries));
+            let running = turn.run(cx, taking.boxed(), self.purge(tries).boxed());
+            let result = cx.abort.run_until_cancelled(running).await;
+            wait = match result.filter(|_| !cx.stop.is_cancelled()) {
+                None => return,
+                Some(Ok(())) => {
                     tries = 0;
                     self.policy.next_wait()
                 }
-                Err(Ended::Stopping) => return,
-                Err(Ended::Busy) => {
+                Some(Err(error)) if is_busy::<Db>(&error) => {
                     tries += 1;
                     let wait = backoff::temporary(tries);
                     tracing::debug!(?wait, "the database is busy, so the purge is postponed");
                     wait
                 }
-                Err(Ended::Failed(error)) => {
+                Some(Err(error)) => {
                     tries += 1;
                     let wait = backoff::misconfigured(tries);
                     log_limited!(
@@ -146,94 +80,134 @@ impl<Db: InboxDatabase> Purge<Db> {
         }
     }
 
+    async fn take_turn(&self, tries: u32) -> sqlx::Result<bool> {
+        let (name, _) = self.turn_name(tries).await?;
+        let is_ours = take_turn::<Bookmarks, Db>(&self.cx, &name, self.policy.turn_time()).await?;
+        if !is_ours {
+            tracing::debug!("the purge is skipped, because another process has the turn");
+        }
+        Ok(is_ours)
+    }
+
+    /// Returns the name of the turn, and whether this process may drop partitions. Processes share a turn only if they
+    /// agree on that and on the interval, so that none takes the place of one that would do more.
+    async fn turn_name(&self, tries: u32) -> sqlx::Result<(String, bool)> {
+        self.check_pool(tries)?;
+        let statements = self.cx.session_config.statements();
+        let may_drop =
+            Db::HAS_PARTITIONS && partitions::may_change(&self.cx.pool, statements).await?;
+        let role = if may_drop { ", with partitions" } else { "" };
+        Ok((format!("every {:?}{role}", self.policy.interval), may_drop))
+    }
+
     /// Deletes all expired rows in batches. `tries` is the number of unsuccessful runs before this one.
-    async fn purge(&self, tries: u32) -> Result<(), Ended> {
-        let expiries = self.expiries(tries).await?;
-        for expiry in &expiries {
-            let mut sweep = Sweep::new(expiry.clone(), self.policy);
+    async fn purge(&self, tries: u32) -> sqlx::Result<()> {
+        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
+        let (name, may_drop) = self.unless_stopped(self.turn_name(tries)).await?;
+        let mut plan = self.plan(&name, tries).await?;
+        let (mut saved, mut saved_at) = (plan.bookmarks.clone(), Instant::now());
+        let names = Vec::from_iter(plan.expired.iter().map(Expiry::name));
+        plan.bookmarks.retain(|name, _| names.contains(name));
+        for (expiry, key) in plan.expired.iter().zip(names) {
+            let cutoff = cx.clock.cutoff(expiry.retention);
+            let bookmark = plan.bookmarks.get(&key).cloned();
+            let mut sweep = Sweep::new(expiry.clone(), self.policy, bookmark);
             loop {
-                let purged = self.batch(&sweep, tries).await?;
+                // This extends the turn, and keeps the progress of a run that ends early.
+                if saved_at.elapsed() > self.policy.turn_time() / 2 {
+                    self.save(&name, &plan.bookmarks).await?;
+                    (saved, saved_at) = (plan.bookmarks.clone(), Instant::now());
+                }
+                let purged = self.batch(&sweep, expiry, tries).await?;
                 match sweep.record(purged) {
-                    Swept::Partly => self
-                        .cx
-                        .sleep(self.policy.pause)
-                        .await
-                        .ok_or(Ended::Stopping)?,
+                    Swept::Partly => _ = cx.sleep(self.policy.pause).await,
                     Swept::Wholly => break,
                     Swept::Elsewhere => return Ok(()),
                 }
             }
+            match sweep.into_bookmark(cutoff) {
+                Some(bookmark) => plan.bookmarks.insert(key, bookmark),
+                None => plan.bookmarks.swap_remove(&key),
+            };
         }
-        let dropping = self.unless_aborted(self.drop_partitions(&expiries));
-        self.cx
-            .unless_stopped(dropping)
-            .await
-            .ok_or(Ended::Stopping)?
-    }
-
-    async fn drop_partitions(&self, expiries: &[Expiry]) -> sqlx::Result<()> {
-        let (pool, statements) = (&self.cx.pool, self.cx.session_config.statements());
-        for expiry in expiries.iter().filter(|expiry| expiry.has_partitions) {
-            if partitions::may_change(pool, statements).await? {
-                let cutoff = self.cx.clock.cutoff(expiry.retention);
-                partitions::drop_and_index(pool, statements, expiry, cutoff).await?;
-            }
+        if plan.bookmarks != saved {
+            self.save(&name, &plan.bookmarks).await?;
         }
+        for expiry in plan.partitioned.iter().filter(|_| may_drop) {
+            let cutoff = cx.clock.cutoff(expiry.retention);
+            self.unless_stopped(partitions::drop_and_index(
+                &cx.pool, statements, expiry, cutoff,
+            ))
+            .await?;
+        }
+        tracing::debug!("the purge has finished");
         Ok(())
     }
 
-    async fn expiries(&self, tries: u32) -> Result<Vec<Expiry>, Ended> {
-        let mut conn = ConnectionGuard::new(self.connection(tries).await?);
-        let reading = with_timeout(STATEMENT_LIMIT, "reading the consumer records", async {
+    async fn plan(&self, name: &str, tries: u32) -> sqlx::Result<Plan> {
+        let (mut conn, statements) = (
+            self.connection(tries).await?,
+            self.cx.session_config.statements(),
+        );
+        let reading = with_timeout(BATCH_LIMIT, "looking for expired rows", async {
             let mut tx = conn.conn.begin().await?;
-            let statements = self.cx.session_config.statements();
-            let expiries = read_expiries::<Db>(&mut tx, statements).await?;
+            self.cx.clock.record(Db::now(&mut tx).await?);
+            let all = read_expiries::<Db>(&mut tx, statements).await?;
+            let oldest = oldest_rows::<Db>(&mut tx, statements, &all, Expiry::max_age).await?;
+            let bookmarks = ReportRows::<Db>::new(&mut tx, statements).get(name).await?;
             tx.rollback().await?;
-            Ok(expiries)
+            let expired = all.iter().zip(oldest).filter(|(_, time)| time.is_some());
+            Ok(Plan {
+                expired: expired.map(|(expiry, _)| expiry.clone()).collect(),
+                partitioned: all.into_iter().filter(|it| it.has_partitions).collect(),
+                bookmarks: bookmarks.map(|(it, _)| it).unwrap_or_default(),
+            })
         });
-        let result = self.unless_aborted(reading).await;
-        conn.is_done = result.is_ok();
-        result
+        reading.await.inspect(|_| conn.done())
     }
 
-    async fn batch(&self, sweep: &Sweep, tries: u32) -> Result<Purged, Ended> {
-        let mut conn = ConnectionGuard::new(self.connection(tries).await?);
+    async fn batch(&self, sweep: &Sweep, expiry: &Expiry, tries: u32) -> sqlx::Result<Purged> {
+        let mut conn = self.connection(tries).await?;
         let purging = with_timeout(BATCH_LIMIT, "the purge", async {
             self.cx.clock.record(Db::now(&mut conn.conn).await?);
-            let batch = sweep.batch(self.cx.clock.cutoff(sweep.expiry.retention));
+            let batch = sweep.batch(self.cx.clock.cutoff(expiry.retention));
             Db::purge(&mut conn.conn, self.cx.session_config.statements(), &batch).await
         });
-        let result = self.unless_aborted(purging).await;
-        conn.is_done = result.is_ok();
-        result
+        purging.await.inspect(|_| conn.done())
     }
 
-    async fn unless_aborted<T>(
-        &self,
-        work: impl Future<Output = sqlx::Result<T>>,
-    ) -> Result<T, Ended> {
-        let result = self.cx.abort.run_until_cancelled(work).await;
-        let result = result.ok_or(Ended::Stopping)?;
-        result.map_err(|error| match Db::classify(&error) {
-            ErrorClass::Transient => Ended::Busy,
-            _ => Ended::Failed(error),
-        })
+    async fn save(&self, name: &str, bookmarks: &Bookmarks) -> sqlx::Result<()> {
+        let time = self.policy.turn_time();
+        let writing = write_reports(&self.cx, |mut rows, _| {
+            Box::pin(async move { rows.put(name, bookmarks, time).await })
+        });
+        self.unless_stopped(writing).await
     }
 
-    /// Acquires a connection only if one is free, so that no message waits for the purge. After [`MAX_YIELDS`] tries it
+    async fn connection(&self, tries: u32) -> sqlx::Result<ConnectionGuard<Db>> {
+        self.check_pool(tries)?;
+        let connecting = timeout(CONNECT_TIMEOUT, ConnectionGuard::acquire(&self.cx.pool));
+        self.unless_stopped(async { connecting.await.or(Err(sqlx::Error::PoolTimedOut))? })
+            .await
+    }
+
+    /// Fails unless a connection is free, so that no message waits for the purge. After [`MAX_YIELDS`] tries the purge
     /// queues for one anyway, or the tables would grow forever.
-    async fn connection(&self, tries: u32) -> Result<PoolConnection<Db>, Ended> {
+    fn check_pool(&self, tries: u32) -> sqlx::Result<()> {
         let pool = &self.cx.pool;
         let is_spent = pool.num_idle() == 0 && pool.size() as usize >= Db::pool_size(pool);
-        if is_spent && tries < MAX_YIELDS {
-            return Err(Ended::Busy);
+        match is_spent && tries < MAX_YIELDS {
+            true => Err(sqlx::Error::PoolTimedOut),
+            false => Ok(()),
         }
-        let connecting = timeout(CONNECT_TIMEOUT, pool.acquire());
-        let connected = self
-            .cx
-            .unless_stopped(connecting)
-            .await
-            .ok_or(Ended::Stopping)?;
-        connected.or(Err(Ended::Busy))?.map_err(Ended::Failed)
+    }
+
+    /// Ends the run when the shutdown begins. Nobody sees that error.
+    async fn unless_stopped<T>(
+        &self,
+        work: impl Future<Output = sqlx::Result<T>>,
+    ) -> sqlx::Result<T> {
+        let result = self.cx.unless_stopped(work).await;
+        result.unwrap_or(Err(sqlx::Error::PoolTimedOut))
     }
 }

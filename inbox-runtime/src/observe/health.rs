@@ -157,6 +157,10 @@ impl ConditionTracker {
         };
     }
 
+    pub(crate) fn is_down(&self) -> bool {
+        matches!(*self.lock(), LastResult::Down { .. })
+    }
+
     pub(super) fn condition(&self) -> Condition {
         match &*self.lock() {
             LastResult::Unknown => Condition::Starting,

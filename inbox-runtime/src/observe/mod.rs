@@ -17,7 +17,7 @@ mod trace;
 
 pub use activity::LastError;
 pub(crate) use activity::{Activity, Workers};
-pub(crate) use alerts::{ALERT_AFTER, Alerts, log_alerts};
+pub(crate) use alerts::{ALERT_AFTER, Alerts, TaskHealth, log_alerts};
 pub use alerts::{Alert, AlertKind, LOG_FILTER, Subject};
 pub(crate) use backlog::BacklogTracker;
 pub(crate) use clock::Clock;
@@ -30,7 +30,9 @@ pub(crate) use fail_point::FailPointHook;
 pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
 pub(crate) use histogram::Histogram;
-pub(crate) use metrics::{BacklogStats, HAS_METRICS, SourceMeters, record_table_stats};
+pub(crate) use metrics::{
+    BacklogStats, HAS_METRICS, SourceMeters, record_counts, record_table_stats,
+};
 pub use monitor::Monitor;
 pub(crate) use monitor::SourceTracker;
 pub use relay::RelayStatus;

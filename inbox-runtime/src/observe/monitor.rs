@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use inbox_core::adapter::SourceError;
 use indexmap::IndexMap;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -14,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
 use super::alerts::AlertKind::{BreakerOpen, Failing, Paused};
-use super::alerts::Alerts;
+use super::alerts::{Alerts, TaskHealth};
 use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
@@ -28,6 +29,17 @@ pub(crate) struct SourceTracker {
     pub(crate) meters: SourceMeters,
     pub(crate) backlog: BacklogTracker,
     pub(crate) received: AtomicU64,
+}
+
+impl SourceTracker {
+    /// Records one run of a task that asks the broker. An outage has its own alert.
+    pub(crate) fn record_run<T>(&self, task: &mut TaskHealth, result: &Result<T, SourceError>) {
+        match result {
+            Ok(_) => task.record_success(),
+            Err(_) if self.health.is_down() => {}
+            Err(error) => task.record_failure(error),
+        }
+    }
 }
 
 /// A handle to the counters and health of an [`Inbox`](crate::Inbox), for metrics and readiness probes.

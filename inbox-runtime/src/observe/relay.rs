@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::alerts::{AlertKind, Alerts};
 use super::health::{Condition, ConditionTracker};
@@ -35,8 +35,11 @@ pub struct RelayStatus {
     pub failures: u64,
     /// Whether the broker was reachable at the last attempt. This is [`Condition::Starting`] until the first one.
     pub broker: Condition,
-    /// The unsent messages of all processes, measured every five poll intervals.
+    /// The unsent messages of all processes. The relay takes this from the latest
+    /// [report](crate::InboxBuilder::report_interval) every five poll intervals, and counts only if that is stale.
     pub outbox: OutboxSize,
+    /// When `outbox` was counted, by the database's clock, or `None` before the first count.
+    pub counted_at: Option<SystemTime>,
 }
 
 #[derive(Debug)]
@@ -45,7 +48,7 @@ pub(crate) struct RelayTracker {
     sent: AtomicU64,
     failures: AtomicU64,
     pub(crate) broker: ConditionTracker,
-    size: Mutex<OutboxSize>,
+    size: Mutex<(OutboxSize, Option<SystemTime>)>,
 }
 
 impl RelayTracker {
@@ -65,23 +68,25 @@ impl RelayTracker {
         self.failures.fetch_add(failures as u64, Relaxed);
     }
 
-    pub(crate) fn record_size(&self, size: OutboxSize, alerts: &Alerts) {
-        *self.size() = size;
+    pub(crate) fn record_size(&self, size: OutboxSize, counted_at: SystemTime, alerts: &Alerts) {
+        *self.size() = (size, Some(counted_at));
         for (kind, detail) in outbox_problems(size) {
             alerts.set(kind, detail);
         }
     }
 
     pub(super) fn status(&self) -> RelayStatus {
+        let (outbox, counted_at) = *self.size();
         RelayStatus {
             sent: self.sent.load(Relaxed),
             failures: self.failures.load(Relaxed),
             broker: self.broker.condition(),
-            outbox: *self.size(),
+            outbox,
+            counted_at,
         }
     }
 
-    fn size(&self) -> MutexGuard<'_, OutboxSize> {
+    fn size(&self) -> MutexGuard<'_, (OutboxSize, Option<SystemTime>)> {
         self.size.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -18,10 +18,12 @@ use super::send::Sender;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
-use crate::db::{Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, Session};
+use crate::db::{
+    Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, ReportRows, RowCounts, Session,
+};
 use crate::dispatch::{Backlog, Dispatcher};
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, RelayTracker, Traces};
+use crate::observe::{AlertKind, RelayTracker, TaskHealth, Traces};
 use crate::task::timeout;
 
 /// How long a round waits for another relay's lock before it retries.
@@ -32,6 +34,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of poll intervals between measurements of the outbox.
 const POLLS_PER_MEASURE: u32 = 5;
+
+/// Up to this limit, the pause between measurements is stretched so that they take at most 1% of the time.
+const MAX_MEASURE_PAUSE: Duration = Duration::from_secs(30);
 
 pub(crate) struct Relay {
     pub(super) sender: Sender,
@@ -88,6 +93,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     /// Limits the scans that find nothing but the due messages of skipped destinations, which they have to pass.
     pub(super) empty_scans: FullPolls,
     measure_at: Instant,
+    health: TaskHealth,
     pub(super) has_pending: bool,
     pub(super) has_due: bool,
     /// Whether the broker confirmed every message of the last round.
@@ -119,6 +125,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             full_polls: FullPolls::new(cx.settings.poll_interval / 2),
             empty_scans: FullPolls::new(Duration::ZERO),
             measure_at: Instant::now(),
+            health: cx.task_health("relay"),
             has_pending: false,
             has_due: false,
             has_sent_all: true,
@@ -185,6 +192,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         let error = match self.work().await {
             Ok(pause) => {
                 *failures = 0;
+                self.health.record_success();
                 return pause;
             }
             Err(error) => error,
@@ -194,8 +202,12 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             FailureText::of_error(&error),
         );
         match Db::classify(&error) {
-            ErrorClass::Transient => tracing::debug!(error = text.as_str(), "{what} yet"),
+            ErrorClass::Transient => {
+                self.cx.record_failure(&mut self.health, &error);
+                tracing::debug!(error = text.as_str(), "{what} yet");
+            }
             ErrorClass::Outage | ErrorClass::Connection => {
+                self.cx.record_failure(&mut self.health, &error);
                 // After a failover, ids that the cursor has passed may be used again.
                 self.cursor = Cursor::default();
                 self.cx.monitor.database().record_down(&error);
@@ -225,20 +237,20 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
     async fn poll(&mut self) -> sqlx::Result<()> {
         self.schedule.record_poll(Instant::now());
         if let Some(mut session) = self.session.take() {
-            self.poll_rows(session.outbox()).await?;
+            self.poll_on(session.tx()).await?;
             self.session = Some(session);
         } else {
             let mut conn = ConnectionGuard::acquire(&self.cx.pool).await?;
-            let rows = OutboxRows::<Db>::new(&mut conn.conn, self.cx.session_config.statements());
-            self.poll_rows(rows).await?;
+            self.poll_on(&mut conn.conn).await?;
             conn.done();
         }
         Ok(())
     }
 
-    async fn poll_rows(&mut self, rows: OutboxRows<'_, Db>) -> sqlx::Result<()> {
+    async fn poll_on(&mut self, conn: &mut Db::Connection) -> sqlx::Result<()> {
         let (cx, has_publisher) = (self.cx, self.relay.sender.has_publisher());
-        let mut rows = rows.for_relay(has_publisher);
+        let mut rows =
+            OutboxRows::<Db>::new(conn, cx.session_config.statements()).for_relay(has_publisher);
         let (began, is_full) = (Instant::now(), self.full_polls.time_left().is_zero());
         let status = self.cursor.poll(&mut rows, is_full).await?;
         cx.monitor.database().record_up();
@@ -246,14 +258,39 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         self.has_due |= status.first_due.is_some();
         self.resends
             .record_poll(status.has_resends && has_publisher);
-        if is_full && self.measure_at <= Instant::now() {
-            let size = rows.size().await?;
-            self.relay.watch.record_size(size, cx.monitor.alerts());
-            self.measure_at = Instant::now() + cx.settings.poll_interval * POLLS_PER_MEASURE;
-        }
         if is_full {
             self.full_polls.record(began.elapsed());
         }
+        if is_full && self.measure_at <= Instant::now() {
+            self.measure(conn).await?;
+        }
+        Ok(())
+    }
+
+    /// Updates the outbox's size from the latest report, and counts only if that is stale.
+    async fn measure(&mut self, conn: &mut Db::Connection) -> sqlx::Result<()> {
+        let (cx, statements, began) =
+            (self.cx, self.cx.session_config.statements(), Instant::now());
+        // A count that times out must not keep the relay from sending.
+        self.measure_at = began + MAX_MEASURE_PAUSE;
+        let reported = ReportRows::<Db>::new(conn, statements)
+            .get::<RowCounts>("")
+            .await?;
+        let (size, counted_at) = match reported {
+            Some((counts, now)) if counts.is_fresh(now) => {
+                (counts.unfinished.outbox, counts.counted_at)
+            }
+            _ => {
+                let now = Db::now(conn).await?;
+                (OutboxRows::<Db>::new(conn, statements).size().await?, now)
+            }
+        };
+        self.relay
+            .watch
+            .record_size(size, counted_at, cx.monitor.alerts());
+        let by_cost = (began.elapsed() * 100).min(MAX_MEASURE_PAUSE);
+        self.measure_at =
+            Instant::now() + by_cost.max(cx.settings.poll_interval * POLLS_PER_MEASURE);
         Ok(())
     }
 }

@@ -150,7 +150,8 @@ impl ConsumerRecords {
                 }
             }
         }
-        self.create_partitions(cx, &rows).await;
+        // The existing partitions may last for days, and the refresh tries again.
+        let _ = self.create_partitions(cx, &rows).await;
         Ok(rows)
     }
 
@@ -202,23 +203,28 @@ impl ConsumerRecords {
         partitioned.filter_map(|row| self.by_name.get_key_value(&row.name))
     }
 
-    /// A failure is only logged, because the existing partitions may last for days. An alert precedes their end.
-    async fn create_partitions<Db: InboxDatabase>(&self, cx: &Context<Db>, rows: &[ConsumerRow]) {
+    /// Creates and checks each consumer's partitions. Logs every error, and returns the last one.
+    async fn create_partitions<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        rows: &[ConsumerRow],
+    ) -> sqlx::Result<()> {
         let (pool, statements) = (&cx.pool, cx.session_config.statements());
+        let mut result = Ok(());
         for (consumer, _) in Vec::from_iter(self.partitioned(rows)) {
             let created = match partitions::may_change(pool, statements).await {
                 Ok(true) => partitions::create(pool, statements, consumer, partitions::AHEAD).await,
                 other => other.and(Ok(0)),
             };
             if let Err(error) = created {
-                let error = &error as &dyn std::error::Error;
                 log_limited!(
                     warn,
                     consumer,
                     consumer,
-                    error,
+                    error = &error as &dyn std::error::Error,
                     "partitions could not be created"
                 );
+                result = Err(error);
             }
             match partitions::problems(pool, statements, consumer).await {
                 Ok(problems) => {
@@ -227,10 +233,12 @@ impl ConsumerRecords {
                     }
                 }
                 Err(error) => {
-                    log_limited!(warn, consumer, consumer, %error, "partitions could not be checked")
+                    log_limited!(warn, consumer, consumer, %error, "partitions could not be checked");
+                    result = Err(error);
                 }
             }
         }
+        result
     }
 
     fn id_changes<'s>(
@@ -246,6 +254,8 @@ impl ConsumerRecords {
 
     /// Refreshes the records until shutdown.
     pub(crate) async fn run<Db: InboxDatabase>(mut self, cx: Arc<Context<Db>>) {
+        let [mut of_records, mut of_partitions] =
+            ["consumer records", "partitions"].map(|it| cx.task_health(it));
         loop {
             let refreshing = async {
                 let interval = if self.is_written {
@@ -266,12 +276,14 @@ impl ConsumerRecords {
                 }
                 subscribe(&cx, &self.local).boxed().await?;
                 self.write(&cx, &mut rows, None).await?;
-                self.create_partitions(&cx, &rows).await;
+                let created = self.create_partitions(&cx, &rows).await;
+                cx.record_run(&mut of_partitions, &created);
                 Ok::<_, sqlx::Error>(())
             };
             let Some(result) = cx.unless_stopped(refreshing).await else {
                 return;
             };
+            cx.record_run(&mut of_records, &result);
             self.is_written = result.is_ok();
             if let Err(error) = result {
                 let error = &error as &dyn std::error::Error;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
-use crate::db::{Report, Subscriptions, TableSize, Timestamped, Unfinished};
+use crate::db::{Report, Subscriptions, TableSize, Timestamped};
 use crate::observe::{Alert, Counts, Histogram, LastError};
 use crate::settings::Subscription;
 
@@ -201,7 +201,6 @@ impl MessageCounts {
 /// The last measurement of the tables.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TablesReport {
-    pub(crate) unfinished: Unfinished,
     pub(crate) tables: Vec<TableSize>,
 }
 

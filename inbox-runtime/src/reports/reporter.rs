@@ -1,16 +1,15 @@
-//! The task that reports this process's status to operators, and takes turns at merging the reports and measuring
-//! the tables.
+//! The task that reports this process's status to operators, and takes turns at counting rows, merging the reports
+//! and measuring the tables.
 //!
 //! Processing does not depend on it. If it fails or is dropped, only statistics are missing.
 
 use std::collections::VecDeque;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
-use inbox_core::__internal::ErrorClass;
+use futures_util::future::BoxFuture;
 use indexmap::IndexMap;
 use tokio_util::sync::CancellationToken;
 
@@ -20,10 +19,15 @@ use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
 use super::snapshot::Snapshot;
 use crate::connection::{Checkout, read, with_timeout};
-use crate::context::Context;
-use crate::db::{InboxDatabase, Report, ReportRows, StatisticsRows, Subscriptions, read_expiries};
+use crate::context::{Context, is_busy, is_outage};
+use crate::db::{
+    InboxDatabase, Report, ReportRows, RowCounts, StatisticsRows, Subscriptions, read_expiries,
+};
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, Condition, Counts, HAS_METRICS, Subject, record_table_stats};
+use crate::maintenance::turn::{Turn, take_turn, write_reports};
+use crate::observe::{
+    AlertKind, Condition, Counts, HAS_METRICS, Subject, record_counts, record_table_stats,
+};
 use crate::process::Registered;
 use crate::task::timeout;
 
@@ -92,19 +96,35 @@ impl<Db: InboxDatabase> Reporter<Db> {
     }
 
     pub(crate) async fn run(mut self, handlers_ended: CancellationToken) {
+        let cx = &*Arc::clone(&self.cx);
+        let mut health = cx.task_health("report");
+        let [mut counting, mut measuring] =
+            ["counts", "table statistics"].map(|it| Turn::new(cx, it));
         let reporting = async {
             for round in 0_u64.. {
                 tokio::time::sleep(self.interval).await;
                 let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
-                if let Err(error) =
-                    with_timeout(REPORT_TIMEOUT, "the report", self.report(measures)).await
-                {
-                    if matches!(&error, sqlx::Error::Io(it) if it.kind() == io::ErrorKind::TimedOut)
-                    {
-                        self.cx.session_config.set_stalled_commit(true);
+                let mut reported = limited(self.write_counts(Some(self.interval))).await;
+                if reported.is_ok() {
+                    if measures {
+                        let taking = take_turn::<TablesReport, Db>(cx, "", MEASUREMENT_TIMEOUT);
+                        let measured =
+                            measuring.run(cx, limited(taking), limited(self.measure_tables()));
+                        log::<Db>(&measured.await, "the tables could not be measured");
                     }
-                    log::<Db>(&error);
+                    let merged = counting.run(
+                        cx,
+                        limited(self.take_merge_turn()),
+                        limited(self.merge_reports()),
+                    );
+                    log::<Db>(&merged.await, "the unfinished rows could not be counted");
+                    reported = limited(self.read_reports(measures)).await;
                 }
+                cx.record_run(&mut health, &reported);
+                log::<Db>(
+                    &reported,
+                    "reporting failed, so operators may not see this process",
+                );
             }
         };
         handlers_ended.run_until_cancelled(reporting).await;
@@ -121,41 +141,28 @@ impl<Db: InboxDatabase> Reporter<Db> {
         if can_write && monitor.total() != Counts::default() {
             self.write_counts(None).await?;
             // If all processes are this short-lived, no other one merges and removes their reports.
-            self.merge_reports().await?;
+            if self.take_merge_turn().await? {
+                self.merge_reports().await?;
+            }
         }
         Ok(())
     }
 
-    async fn report(&mut self, measures: bool) -> sqlx::Result<()> {
-        // While commits stall, each report would leave a session on the server. Opening a session checks for that.
-        if self.cx.session_config.has_stalled_commit() {
-            self.cx.open_session().await?.release().await;
-        }
-        self.write_counts(Some(self.interval)).await?;
-        if HAS_METRICS {
-            self.export_trends().boxed().await?;
-        }
-        if measures {
-            self.update_table_stats().await?;
-        }
-        self.merge_reports().boxed().await
-    }
-
     async fn write_counts(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
-        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
-        let (_turn, mut conn) = cx
-            .write_permit_with(Checkout::new(&cx.pool, statements))
-            .await?;
-        let snapshot = Snapshot::new(&cx.monitor, self.created_at.elapsed());
-        let report = self.next_report(&snapshot, next_in);
-        self.snapshots.push_back(snapshot);
-        if self.snapshots.len() >= REPORTS_PER_WINDOW as usize {
-            self.window_start = self.snapshots.pop_front().unwrap_or_default();
-        }
-        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        rows.put(&report.process, &report, ProcessReport::LIFETIME)
-            .await?;
-        conn.finish().await
+        let cx = Arc::clone(&self.cx);
+        let writing = write_reports(&cx, |mut rows, _| {
+            let snapshot = Snapshot::new(&self.cx.monitor, self.created_at.elapsed());
+            let report = self.next_report(&snapshot, next_in);
+            self.snapshots.push_back(snapshot);
+            if self.snapshots.len() >= REPORTS_PER_WINDOW as usize {
+                self.window_start = self.snapshots.pop_front().unwrap_or_default();
+            }
+            Box::pin(async move {
+                rows.put(&report.process, &report, ProcessReport::LIFETIME)
+                    .await
+            })
+        });
+        writing.await
     }
 
     fn next_report(&self, snapshot: &Snapshot, next_in: Option<Duration>) -> ProcessReport {
@@ -180,25 +187,14 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
     }
 
-    /// Commits the turn before the work begins. Behind a pooler, every other process would otherwise wait for its row.
-    async fn take_turn<R: Report>(&self, time: Duration) -> sqlx::Result<bool> {
-        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
-        let (_turn, mut conn) = cx
-            .write_permit_with(Checkout::new(&cx.pool, statements))
-            .await?;
-        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        let is_ours = rows.take_turn::<R>("", time).await?;
-        conn.finish().await?;
-        Ok(is_ours)
+    async fn take_merge_turn(&self) -> sqlx::Result<bool> {
+        let time = self.report.limits.window.min(REPORT_TIMEOUT);
+        take_turn::<Checkpoint, Db>(&self.cx, "", time).await
     }
 
-    /// Updates the history and the trends, unless another process has done so within the interval.
+    /// Counts the unfinished rows, and updates the history and the trends.
     async fn merge_reports(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
-        let time = self.report.limits.window.min(REPORT_TIMEOUT);
-        if !self.take_turn::<Checkpoint>(time).await? {
-            return Ok(());
-        }
         let begun = Instant::now();
         let reading = read(&cx.pool, statements, |conn, statements| {
             Box::pin(async move {
@@ -206,17 +202,17 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 let stored = rows.all::<Checkpoint>(1).await?.pop();
                 let trends = rows.latest::<Trends>().await?;
                 let reports = rows.all::<ProcessReport>(u32::MAX).await?;
-                let now = Db::now(conn).await?;
-                let due = StatisticsRows::<Db>::new(conn, *statements).due().await?;
-                Ok((stored, trends, reports, now, due))
+                let counts = RowCounts::count::<Db>(conn, *statements).await?;
+                Ok((stored, trends, reports, counts))
             })
         });
-        let (stored, mut earlier, reports, now, due) = reading.await?;
+        let (stored, mut earlier, reports, mut counts) = reading.await?;
+        let (now, cost) = (counts.counted_at, begun.elapsed());
         let (version, checkpoint) = stored.map(|it| (it.written_at, it.report)).unzip();
         let mut checkpoint = checkpoint.unwrap_or_default();
 
         let (ended, mut trends) = (checkpoint.merge(&reports), Trends::new());
-        for (name, consumer) in Fleet::new(&reports, &due, now).consumers {
+        for (name, consumer) in Fleet::new(&reports, &counts.due, now).consumers {
             let load = consumer.load(consumer.has_alert(name, AlertKind::Paused));
             checkpoint.record_backlog(name, load.backlog());
             let mut trend = earlier.swap_remove(name).unwrap_or_default();
@@ -230,38 +226,70 @@ impl<Db: InboxDatabase> Reporter<Db> {
             .map(|it| it.report.limits.window)
             .min()
             .unwrap_or_default();
-        let next_in =
-            (begun.elapsed() * 20).clamp(window / REPORTS_PER_WINDOW * 9 / 10, window / 2);
-        let (_turn, mut conn) = cx
-            .write_permit_with(Checkout::new(&cx.pool, statements))
-            .await?;
-        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        // If the checkpoint is not written after these, the next turn writes them again.
-        for bucket in &ended {
-            let name = bucket.resolution.row_name(bucket.start);
-            rows.put(&name, bucket, bucket.resolution.retention())
-                .await?;
-        }
-        rows.put("", &trends, next_in).await?;
-        rows.put_if_unchanged("", &checkpoint, next_in, version)
-            .await?;
-        if !ended.is_empty() {
-            rows.remove_expired(&[ProcessReport::KIND, Bucket::KIND])
-                .await?;
-        }
-        conn.finish().await
+        let next_in = (cost * 100).clamp(window / REPORTS_PER_WINDOW * 9 / 10, window / 2);
+        // The next process looks for the turn only when it reports, and one turn may be lost.
+        counts.lifetime = (cost + next_in + window / REPORTS_PER_WINDOW) * 2;
+        let writing = write_reports(cx, |mut rows, _| {
+            Box::pin(async move {
+                // If the checkpoint is not written after these, the next turn writes them again.
+                for bucket in &ended {
+                    let name = bucket.resolution.row_name(bucket.start);
+                    rows.put(&name, bucket, bucket.resolution.retention())
+                        .await?;
+                }
+                rows.put("", &counts, next_in).await?;
+                rows.put("", &trends, next_in).await?;
+                rows.put_if_unchanged("", &checkpoint, next_in, version)
+                    .await?;
+                if !ended.is_empty() {
+                    rows.remove_expired(&[ProcessReport::KIND, Bucket::KIND])
+                        .await?;
+                }
+                Ok(())
+            })
+        });
+        writing.await?;
+        tracing::debug!(?cost, ?next_in, "counted the unfinished rows");
+        Ok(())
     }
 
-    /// Passes the latest trends to this process's gauges, whichever process has computed them.
-    async fn export_trends(&self) -> sqlx::Result<()> {
+    async fn measure_tables(&self) -> sqlx::Result<()> {
+        let (cx, begun) = (&*self.cx, Instant::now());
+        let measuring = read(
+            &cx.pool,
+            cx.session_config.statements(),
+            |conn, statements| Box::pin(measure::<Db>(conn, *statements)),
+        );
+        let stats = measuring.await?;
+        let time = (self.interval * (REPORTS_PER_MEASUREMENT - 1)).max(begun.elapsed() * 100);
+        write_reports(cx, |mut rows, _| {
+            Box::pin(async move { rows.put("", &stats, time).await })
+        })
+        .await
+    }
+
+    /// Passes the latest reports to this process's gauges and alerts, whichever process has written them.
+    async fn read_reports(&self, includes_slow: bool) -> sqlx::Result<()> {
+        if !HAS_METRICS && !includes_slow {
+            return Ok(());
+        }
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let mut conn = Checkout::new(&cx.pool, statements).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        if let Some(row) = rows.all::<Trends>(1).await?.pop() {
-            let age = elapsed(row.written_at, Db::now(conn.get()).await?);
-            let lifetime = self.report.limits.window.saturating_sub(age);
-            let stats = row.report.into_iter().map(|(name, it)| (name, it.stats()));
-            cx.monitor.set_backlog_stats(stats.collect(), lifetime);
+        if HAS_METRICS && let Some((counts, now)) = rows.get::<RowCounts>("").await? {
+            // The trends are written together with the counts.
+            let age = elapsed(counts.counted_at, now);
+            record_counts(&counts.unfinished, age);
+            let trends = rows.latest::<Trends>().await?.into_iter();
+            let stats = trends.map(|(name, it)| (name, it.stats())).collect();
+            cx.monitor
+                .set_backlog_stats(stats, self.report.limits.window.saturating_sub(age));
+        }
+        if includes_slow {
+            self.update_gap_alerts(rows.gap_alerts().await?);
+            if HAS_METRICS && let Some(row) = rows.all::<TablesReport>(1).await?.pop() {
+                record_table_stats(&row.report.tables);
+            }
         }
         conn.finish().await
     }
@@ -274,36 +302,6 @@ impl<Db: InboxDatabase> Reporter<Db> {
             alerts.set(AlertKind::MessagesMissed, detail);
         }
     }
-
-    /// Every process exports the latest statistics, so that its gauges stay current when another process measures.
-    async fn update_table_stats(&self) -> sqlx::Result<()> {
-        let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
-        let time = self.interval * (REPORTS_PER_MEASUREMENT - 1);
-        let is_ours = self.take_turn::<TablesReport>(MEASUREMENT_TIMEOUT).await?;
-        let mut conn = Checkout::new(&cx.pool, statements).await?;
-        let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        let mut stats = rows
-            .all::<TablesReport>(1)
-            .await?
-            .pop()
-            .map(|row| row.report);
-        self.update_gap_alerts(rows.gap_alerts().await?);
-        if is_ours {
-            let begun = Instant::now();
-            let new = stats.insert(measure::<Db>(conn.get(), statements).await?);
-            let time = time.max(begun.elapsed() * 100);
-            let _turn = cx.write_permit().await;
-            let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-            rows.put("", &*new, time).await?;
-        }
-        if let Some(TablesReport { unfinished, tables }) = &stats {
-            let lags = tables
-                .iter()
-                .map(|table| (table, table.purge_lag.unwrap_or_default()));
-            record_table_stats(unfinished, lags);
-        }
-        conn.finish().await
-    }
 }
 
 pub(crate) async fn measure<Db: InboxDatabase>(
@@ -313,24 +311,25 @@ pub(crate) async fn measure<Db: InboxDatabase>(
     let expiries = read_expiries::<Db>(conn, statements).await?;
     let mut rows = StatisticsRows::<Db>::new(conn, statements);
     Ok(TablesReport {
-        unfinished: rows.unfinished().await?,
         tables: rows.sizes(&expiries).await?,
     })
 }
 
+fn limited<'a, T: 'a>(
+    work: impl Future<Output = sqlx::Result<T>> + Send + 'a,
+) -> BoxFuture<'a, sqlx::Result<T>> {
+    with_timeout(REPORT_TIMEOUT, "the report", work).boxed()
+}
+
 /// Outages are logged at debug level, because other tasks already report them.
-fn log<Db: InboxDatabase>(error: &sqlx::Error) {
-    let (class, error) = (Db::classify(error), error as &dyn std::error::Error);
-    match class {
-        ErrorClass::Transient | ErrorClass::Outage | ErrorClass::Connection => {
-            tracing::debug!(error, "no report could be written");
-        }
-        _ => log_limited!(
-            warn,
-            (),
-            error,
-            "no report could be written, so operators do not see this process"
-        ),
+fn log<Db: InboxDatabase>(result: &sqlx::Result<()>, what: &str) {
+    let Err(error) = result else { return };
+    match (
+        is_busy::<Db>(error) || is_outage::<Db>(error),
+        error as &dyn std::error::Error,
+    ) {
+        (true, error) => tracing::debug!(error, "{what}"),
+        (false, error) => log_limited!(warn, what, error, "{what}"),
     }
 }
 

@@ -161,8 +161,9 @@ impl Retention {
 
     /// Sets the pace of this process's purge, or disables it with `None`. Defaults to [`PurgePolicy::default`].
     ///
-    /// One process purges at a time, for all consumers and according to each one's recorded retention. With `None`,
-    /// the tables grow unless another process or `inbox purge` deletes the expired rows.
+    /// Processes take turns, and each run covers all consumers, according to each one's recorded retention. With
+    /// `None`, this process takes no turn, and the tables grow unless another process or `inbox purge` deletes the
+    /// expired rows.
     ///
     /// # Examples
     ///
@@ -287,8 +288,8 @@ impl PurgePolicy {
 
     /// Sets the time between runs, from 1 second to 1 day, with 10% jitter. Defaults to 1 minute.
     ///
-    /// The first run starts after 10% to 20% of the interval. A run ends when no expired rows are left, or when
-    /// another process is purging.
+    /// The first run starts after 10% to 20% of the interval, and a run ends when no expired rows are left. Processes
+    /// with the same interval take turns, so a process skips its run if another one has just purged.
     ///
     /// # Examples
     ///
@@ -324,6 +325,11 @@ impl PurgePolicy {
 
     pub(crate) fn first_wait(&self) -> Duration {
         self.interval.mul_f64(0.1 + 0.1 * fastrand::f64())
+    }
+
+    /// Returns how long a run keeps other processes from starting one. It ends before the same process's next run.
+    pub(crate) fn turn_time(&self) -> Duration {
+        self.interval.mul_f64(0.85)
     }
 
     pub(crate) fn next_wait(&self) -> Duration {

@@ -8,7 +8,7 @@ use inbox_core::adapter::{QueueDepth, Source};
 use super::checks::ask;
 use crate::context::Context;
 use crate::db::InboxDatabase;
-use crate::observe::SourceTracker;
+use crate::observe::{SourceTracker, TaskHealth};
 
 /// Applies if reports are disabled, and only the metrics need the count.
 const METRICS_INTERVAL: Duration = Duration::from_secs(15);
@@ -26,6 +26,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
     };
     // Gives the source time to create its queue, and still precedes the first report.
     cx.sleep(interval / 2).await;
+    let mut health = TaskHealth::new(cx.monitor.alerts(), "backlog count", Some(&name));
     let mut was_failing = false;
     while let Some(result) = cx.unless_stopped(ask(source.queue_depth())).await {
         if !was_failing && let Err(error) = &result {
@@ -36,6 +37,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
             );
         }
         was_failing = result.is_err();
+        tracker.record_run(&mut health, &result);
         let depth = result.unwrap_or(QueueDepth::Unknown);
         tracker.backlog.record(depth, tracker.meters.unsettled());
         if depth == QueueDepth::NoQueue {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::Envelope;
-use inbox_core::adapter::{Gap, Source};
+use inbox_core::adapter::{Gap, Source, SourceError};
 
 use super::checks::ask;
 use crate::backoff;
@@ -12,7 +12,7 @@ use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received, ReportRows, StatisticsRows};
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, Subject};
+use crate::observe::{AlertKind, SourceTracker, Subject, TaskHealth};
 use crate::routing::Route;
 
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -24,16 +24,15 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 
 /// Asks a source for its gap, and logs a warning if it cannot check.
-pub(super) async fn find(name: &str, source: &dyn Source) -> Option<Gap> {
-    ask(source.gap()).await.unwrap_or_else(|error| {
+pub(super) async fn find(name: &str, source: &dyn Source) -> Result<Option<Gap>, SourceError> {
+    ask(source.gap()).await.inspect_err(|error| {
         log_limited!(
             warn,
             name,
             source = name,
-            error = &error as &dyn std::error::Error,
+            error = error as &dyn std::error::Error,
             "not checked: whether the source has missed messages"
         );
-        None
     })
 }
 
@@ -42,12 +41,16 @@ pub(super) async fn watch<Db: InboxDatabase>(
     cx: Arc<Context<Db>>,
     name: String,
     source: Arc<dyn Source>,
+    tracker: Arc<SourceTracker>,
 ) {
+    let mut health = TaskHealth::new(cx.monitor.alerts(), "gap check", Some(&name));
     loop {
         let polling = async {
             tokio::time::sleep(INTERVAL).await;
+            let found = find(&name, &*source).await;
+            tracker.record_run(&mut health, &found);
             // The tables cannot confirm a gap now, because its last message may be in flight.
-            find(&name, &*source).await.filter(|gap| gap.last.is_none())
+            found.ok().flatten().filter(|gap| gap.last.is_none())
         };
         let gaps = tokio::select! {
             // A skipped gap is recorded even during the shutdown, because no later process could find it.

@@ -41,6 +41,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             Arc::clone(&dispatcher.cx),
             self.route.source.clone(),
             Arc::clone(&self.source),
+            Arc::clone(&self.tracker),
         ));
         spawn(depth::watch(
             Arc::clone(&dispatcher.cx),
@@ -109,7 +110,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
             self.tracker.health.record_up();
             let route = Arc::new(self.route.with(info.capabilities));
-            if let Some(gap) = gap {
+            if let Ok(Some(gap)) = gap {
                 // Spawned, so that the source does not wait for the database.
                 spawn(gap::report(
                     Arc::clone(&dispatcher.cx),

@@ -20,7 +20,7 @@ use crate::db::{
 };
 use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
-use crate::observe::AlertKind;
+use crate::observe::{AlertKind, TaskHealth};
 use crate::process::LeasedRow;
 use crate::routing::Route;
 use crate::task::timeout;
@@ -45,6 +45,7 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     /// The ordering keys to advance, by consumer.
     turns: BTreeMap<String, Vec<FinishedHead>>,
     renewed_at: Instant,
+    health: TaskHealth,
 }
 
 /// The change that an ack or a nack makes to its row.
@@ -74,6 +75,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             unwritten: Vec::new(),
             turns: BTreeMap::new(),
             renewed_at: Instant::now(),
+            health: dispatcher.cx.task_health("leases"),
             dispatcher,
         }
     }
@@ -146,18 +148,24 @@ impl<Db: InboxDatabase> Leaser<Db> {
         drop(turn);
         let Err(error) = round else {
             *failures = 0;
+            self.health.record_success();
             return;
         };
         let (what, text) = ("leases cannot be written", FailureText::of_error(&error));
+        let cx = &self.dispatcher.cx;
         match Db::classify(&error) {
-            ErrorClass::Transient => tracing::debug!(error = text.as_str(), "{what} yet"),
+            ErrorClass::Transient => {
+                cx.record_failure(&mut self.health, &error);
+                tracing::debug!(error = text.as_str(), "{what} yet");
+            }
             ErrorClass::Outage | ErrorClass::Connection => {
-                log_limited!(warn, (), error = text.as_str(), "{what}; trying again")
+                cx.record_failure(&mut self.health, &error);
+                log_limited!(warn, (), error = text.as_str(), "{what}; trying again");
             }
-            _ => {
-                let alerts = self.dispatcher.cx.monitor.alerts();
-                alerts.report_fault(AlertKind::LeasingFailed, what, text.as_str());
-            }
+            _ => cx
+                .monitor
+                .alerts()
+                .report_fault(AlertKind::LeasingFailed, what, text.as_str()),
         }
         *failures = failures.saturating_add(1);
         tokio::time::sleep(backoff::reconnect(*failures).min(LOCK_TIMEOUT * 2)).await;

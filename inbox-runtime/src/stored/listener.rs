@@ -14,7 +14,7 @@ const LIFETIME: Duration = Duration::from_mins(3);
 
 /// Runs until the shutdown.
 pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
-    let mut failures = 0_u32;
+    let (mut failures, mut health) = (0_u32, dispatcher.cx.task_health("listener"));
     while !dispatcher.cx.stop.is_cancelled() {
         let listening = Db::listen(
             &dispatcher.cx.pool,
@@ -25,6 +25,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
                 // Poll for messages that arrived while no connection was listening.
                 Notification::Listening => {
                     failures = 0;
+                    health.record_success();
                     dispatcher.backlog.scheduled.notify_one();
                     dispatcher.cx.published.notify_one();
                 }
@@ -36,6 +37,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
             .await
         {
             failures = failures.saturating_add(1);
+            dispatcher.cx.record_run(&mut health, &lost);
             log_limited!(
                 warn,
                 (),

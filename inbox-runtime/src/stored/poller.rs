@@ -7,6 +7,7 @@ use inbox_core::__internal::ErrorClass;
 
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
+use crate::context::is_outage;
 use crate::db::{FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
 use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
@@ -36,12 +37,13 @@ impl<Db: InboxDatabase> Poller<Db> {
     /// Runs until the shutdown, which can safely interrupt a poll.
     pub(crate) async fn run(mut self) {
         let dispatcher = Arc::clone(&self.dispatcher);
-        let mut failures = 0_u32;
+        let (mut failures, mut health) = (0_u32, dispatcher.cx.task_health("poll"));
         while let Some(polled) = dispatcher
             .cx
             .unless_stopped(with_timeout(STATEMENT_LIMIT, "the poll", self.poll()))
             .await
         {
+            dispatcher.cx.record_run(&mut health, &polled);
             let pause = match polled {
                 Ok(next) => {
                     failures = 0;
@@ -54,7 +56,10 @@ impl<Db: InboxDatabase> Poller<Db> {
                 }
                 Err(error) => {
                     failures = failures.saturating_add(1);
-                    dispatcher.cx.monitor.database().record_down(&error);
+                    match is_outage::<Db>(&error) {
+                        true => dispatcher.cx.monitor.database().record_down(&error),
+                        false => dispatcher.cx.monitor.database().record_up(),
+                    }
                     log_limited!(
                         warn,
                         (),

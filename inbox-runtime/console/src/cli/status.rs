@@ -52,7 +52,7 @@ impl Overview {
             tables::unused_subscriptions(&status),
             tables::processes(&status),
             tables::audit_log(&self.audit_log),
-        ])
+        ]) + &format!("\n{}\n", format::counts_age(&status))
     }
 }
 

@@ -62,6 +62,7 @@ impl Page {
             | K::NotStored
             | K::LeasingFailed
             | K::PurgeBehind
+            | K::TaskFailing
             | K::Unknown => Self::System,
             // A filter would hide the processes that lack the consumer.
             K::PartlyDeployed => Self::AllProcesses,

@@ -11,7 +11,7 @@ use super::components::{section, section_if_any, table};
 use super::frame::is_in_use;
 use super::request::{PageError, PageRequest, Params};
 use super::sparkline::{legend, sparkline};
-use crate::format::line;
+use crate::format::{counts_age, line};
 use crate::table::Cell;
 use crate::tables;
 
@@ -37,6 +37,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
             (alerts(request, status, |_| true))
         }
         (tiles(status))
+        p.note { (counts_age(status)) }
         h2 { (consumers.title) }
         (table(&consumers, None, |row| sparkline(&charts[row].minutes)))
         @if !charts.is_empty() { (legend()) }

@@ -9,8 +9,8 @@ use crate::db::driver::query::{Query, Row, changed, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::operations::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, finish_batch, is_in_scope,
-    is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, erase_expired,
+    finish_batch, is_in_scope, is_needed, with_scope,
 };
 
 /// The number of keys in one DELETE.
@@ -53,7 +53,10 @@ impl Purging for MySql {
             list(&limits, |(name, value)| format!("{name} = {value}"))
         );
         let mut tx = conn.begin_with(AssertSqlSafe(begin)).await?;
-        let purged = delete_expired(&mut tx, &statements.tables, batch).await?;
+        let purged = match batch.expiry.deletes() {
+            true => delete_expired(&mut tx, &statements.tables, batch).await?,
+            false => erase_expired::<Self>(&mut tx, &statements.tables, batch).await?,
+        };
         tx.commit().await?;
         run::<Self>(conn, restore).await?;
         Ok(purged)
@@ -67,26 +70,26 @@ async fn delete_expired(
 ) -> sqlx::Result<Purged> {
     let (table, time) = batch.expiry.rows.table_and_time(tables);
     let key = batch.expiry.rows.key();
-    let is_in_scope = is_in_scope(batch.expiry.rows, tables);
+    let is_in_scope = is_in_scope::<MySql>(batch, tables);
     let cutoff = Query::<MySql>::new(
         "SELECT CAST(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $1 MICROSECOND AS CHAR)",
     );
     let cutoff = cutoff.integer(microseconds(batch.cutoff));
     let cutoff = cutoff.one(conn).await?.text(0)?;
-    let rows = Query::<MySql>::new(format!(
+    let select = Query::<MySql>::new(format!(
         "SELECT CAST({time} AS CHAR) AS time_text, {} AS is_needed, {} FROM {table} AS old \
-         WHERE {is_in_scope} AND {time} >= $1 AND {time} < $2 ORDER BY {time} LIMIT $3 OFFSET $4",
+         WHERE {is_in_scope} AND {time} >= $3 AND {time} < $4 ORDER BY {time} LIMIT $5 OFFSET $6",
         is_needed(batch.expiry.rows, tables),
         key.join(", "),
-    ))
-    .text(batch.from.map_or(EARLIEST, |from| &from.at))
-    .text(&*cutoff)
-    .integer(batch.limit)
-    .integer(batch.from.map_or(0, |from| from.kept))
-    .id(batch.expiry.owner.consumer())
-    .integer(batch.expiry.retention.as_secs())
-    .all(conn)
-    .await?;
+    ));
+    let rows = with_scope(select, batch)
+        .text(batch.from.map_or(EARLIEST, |from| &from.at))
+        .text(&*cutoff)
+        .integer(batch.limit)
+        .integer(batch.from.map_or(0, |from| from.kept))
+        .uncached()
+        .all(conn)
+        .await?;
 
     let mut keys = Vec::with_capacity(rows.len());
     let mut next = None;

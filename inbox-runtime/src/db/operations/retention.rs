@@ -10,14 +10,16 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::__internal::MAX_CREATED_AHEAD;
+use indexmap::IndexMap;
+use serde::{Deserialize, Serialize};
 
-use crate::db::driver::dialect::{Dialect, as_micros, has_id, time_literal};
-use crate::db::driver::query::{Query, all_rows, run};
+use crate::db::driver::dialect::{Dialect, as_micros, by_index, list, time_literal};
+use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::consumers::ConsumerRows;
-use crate::db::tables::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
+use crate::db::tables::erase::{Erasable, ErasableRow};
+use crate::db::tables::reports::Report;
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
-use crate::db::values::owner::Owner;
 use crate::db::values::status::MessageStatus::Done;
 
 /// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
@@ -30,11 +32,15 @@ pub(in crate::db) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// that period, so a shorter one cannot take effect just because it was written first.
 const RESET_PERIOD: Duration = Duration::from_mins(5);
 
+/// The number of owners whose oldest rows one statement finds.
+const OWNERS_PER_QUERY: usize = 100;
+
 /// The recorded retention of one owner's rows in one table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Expiry {
     pub(crate) rows: PurgeTarget,
-    pub(crate) owner: Owner,
+    /// `None` for the outbox, and for the dead letters that have no consumer.
+    pub(crate) consumer: Option<String>,
     pub(crate) retention: Duration,
     /// How much longer than the retention the rows are kept.
     pub(crate) margin: Duration,
@@ -42,12 +48,43 @@ pub(crate) struct Expiry {
     pub(crate) has_partitions: bool,
 }
 
+impl Expiry {
+    /// Returns the age at which a row expires.
+    pub(crate) fn max_age(&self) -> Duration {
+        self.retention.saturating_add(self.margin)
+    }
+
+    /// Returns `false` if expired rows only lose their content.
+    pub(crate) fn deletes(&self) -> bool {
+        self.rows != PurgeTarget::Replayed
+    }
+
+    /// Returns the key of the [`Bookmark`].
+    pub(crate) fn name(&self) -> String {
+        let consumer = self.consumer.as_deref().unwrap_or_default();
+        format!("{:?} {consumer}", self.rows)
+    }
+
+    /// Returns the condition that a row is among those that expire. `consumer` is an SQL expression for the name.
+    pub(in crate::db) fn selects<Db: Dialect>(&self, consumer: &str) -> String {
+        let is_owned = match (self.rows, &self.consumer) {
+            (PurgeTarget::Sent, _) => return "TRUE".to_owned(),
+            (_, None) => "consumer_name IS NULL".to_owned(),
+            (_, Some(_)) => format!("consumer_name = {consumer}"),
+        };
+        match self.rows {
+            PurgeTarget::Replayed => format!("{is_owned} AND {}", Db::IS_UNERASED_LETTER),
+            _ => is_owned,
+        }
+    }
+}
+
 /// Returns the retentions that a purge may apply, sorted by table. Rows without one never expire.
 pub(crate) async fn read_expiries<Db: Dialect>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
 ) -> sqlx::Result<Vec<Expiry>> {
-    use PurgeTarget::{Attempts, Claims, Sent, Steps, Stored};
+    use PurgeTarget::{Attempts, Claims, Discarded, Replayed, Sent, Steps, Stored};
     let TableNames {
         consumers, relay, ..
     } = Db::table_names(statements);
@@ -63,17 +100,14 @@ pub(crate) async fn read_expiries<Db: Dialect>(
     );
     let mut all = Vec::new();
     for row in all_rows::<Db>(conn, select).await? {
-        let owner = row
-            .optional_text("consumer_name")?
-            .map_or(Owner::Outbox, Owner::Consumer);
-        for rows in [Claims, Attempts, Stored, Sent, Steps] {
+        for rows in [Claims, Discarded, Attempts, Stored, Replayed, Sent, Steps] {
             if let Some(retention) = row.optional_seconds(rows.retention_column())? {
                 all.push(Expiry {
                     rows,
-                    owner: owner.clone(),
+                    consumer: row.optional_text("consumer_name")?,
                     retention,
                     margin: match rows {
-                        Claims => claim_margin(&row.text("id_rules")?),
+                        Claims | Discarded => claim_margin(&row.text("id_rules")?),
                         _ => Duration::ZERO,
                     },
                     has_partitions: rows == Claims && row.flag("partitioned_from_micros")?,
@@ -81,8 +115,51 @@ pub(crate) async fn read_expiries<Db: Dialect>(
             }
         }
     }
+    // Dead letters without a consumer expire with the longest retention.
+    for rows in [Discarded, Replayed] {
+        let of_consumers = all.iter().filter(|it| it.rows == rows);
+        let longest = of_consumers.max_by_key(|it| (it.retention, it.margin));
+        all.extend(longest.cloned().map(|it| Expiry {
+            consumer: None,
+            ..it
+        }));
+    }
     all.sort();
     Ok(all)
+}
+
+/// Returns the time of each owner's oldest row, if that has reached the `min_age`. It may still be needed.
+///
+/// This takes few statements, so that an owner without expired rows costs almost nothing.
+pub(crate) async fn oldest_rows<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    expiries: &[Expiry],
+    min_age: fn(&Expiry) -> Duration,
+) -> sqlx::Result<Vec<Option<SystemTime>>> {
+    let oldest = |expiry: &Expiry| {
+        let (table, time) = expiry.rows.table_and_time(Db::table_names(statements));
+        let consumer = Db::text_literal(expiry.consumer.as_deref().unwrap_or_default());
+        format!(
+            "(SELECT COALESCE(CASE WHEN {time} > '1970-01-02' THEN {} END, 0) FROM {table} \
+             WHERE {} AND {time} <= {} ORDER BY {time} LIMIT 1)",
+            Db::epoch_microseconds(time),
+            expiry.selects::<Db>(&consumer),
+            Db::now_plus(&format!("(-{})", min_age(expiry).as_micros())),
+        )
+    };
+    let mut times = Vec::new();
+    // Citus restricts queries that mix distributed and plain tables.
+    for of_table in expiries.chunk_by(|one, other| one.rows == other.rows) {
+        for owners in of_table.chunks(OWNERS_PER_QUERY) {
+            let select = format!("SELECT {}", list(owners, oldest));
+            let row = one_row::<Db>(conn, by_index::<Db>(&select)).await?;
+            for column in 0..owners.len() {
+                times.push(row.optional_time(column)?);
+            }
+        }
+    }
+    Ok(times)
 }
 
 /// Returns how much longer a consumer's claims are kept if it has run both with and without `created_at`.
@@ -112,6 +189,8 @@ pub(crate) struct PurgeBatch<'a> {
     pub(crate) watermark: SystemTime,
     /// The maximum number of rows to examine.
     pub(crate) limit: u32,
+    /// If set, older rows are left out.
+    pub(crate) since: Option<SystemTime>,
     /// Where the previous batch ended, or `None` to start with the oldest row.
     pub(crate) from: Option<&'a PurgePosition>,
 }
@@ -121,10 +200,14 @@ pub(crate) struct PurgeBatch<'a> {
 pub(crate) enum PurgeTarget {
     /// Unpartitioned claims, which expire by `received_at`.
     Claims,
+    /// The records of discarded dead letters, which hold back copies for as long as a claim would.
+    Discarded,
     /// Attempt counts, which expire by their last failure.
     Attempts,
     /// Stored messages, which expire by the time they were marked as done.
     Stored,
+    /// Replayed dead letters, which lose their content but stay.
+    Replayed,
     /// Outbox messages, which expire by the time they were sent.
     Sent,
     /// Step results, which expire by the time they were stored.
@@ -135,17 +218,11 @@ impl PurgeTarget {
     /// Returns the column of the owner's record that holds the retention.
     const fn retention_column(self) -> &'static str {
         match self {
-            Self::Claims | Self::Attempts | Self::Steps => "processed_retention_secs",
-            Self::Stored => "stored_retention_secs",
+            Self::Claims | Self::Discarded | Self::Attempts | Self::Steps => {
+                "processed_retention_secs"
+            }
+            Self::Stored | Self::Replayed => "stored_retention_secs",
             Self::Sent => "sent_retention_secs",
-        }
-    }
-
-    /// Returns the condition that a row belongs to `owner`, which is an SQL expression.
-    pub(in crate::db) fn belongs_to(self, owner: &str) -> String {
-        match self {
-            Self::Sent => "TRUE".to_owned(),
-            _ => format!("consumer_name = {owner}"),
         }
     }
 
@@ -153,6 +230,8 @@ impl PurgeTarget {
     pub(in crate::db) fn table_and_time(self, tables: &TableNames) -> (&str, &'static str) {
         match self {
             Self::Claims => (&tables.processed, "received_at"),
+            Self::Discarded => (&tables.dead_letters, "discarded_at"),
+            Self::Replayed => (&tables.dead_letters, "replayed_at"),
             Self::Attempts => (&tables.attempts, "last_failed_at"),
             Self::Stored => (&tables.messages, "done_at"),
             Self::Sent => (&tables.outbox, "sent_at"),
@@ -163,15 +242,23 @@ impl PurgeTarget {
     /// Returns the columns that identify a row.
     pub(in crate::db) const fn key(self) -> &'static [&'static str] {
         match self {
-            Self::Sent => &["id"],
+            Self::Sent | Self::Discarded | Self::Replayed => &["id"],
             Self::Steps => &["message_id", "consumer_name", "step"],
             _ => &["message_id", "consumer_name"],
+        }
+    }
+
+    /// Lists the [key](Self::key), and the other columns that [`is_needed`] reads.
+    pub(in crate::db) fn columns(self) -> String {
+        match self {
+            Self::Discarded => "id, message_id, consumer_name".to_owned(),
+            _ => self.key().join(", "),
         }
     }
 }
 
 /// The position up to which a purge has examined rows.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgePosition {
     /// The time of the last examined row, in the database's text format.
     pub(crate) at: String,
@@ -192,6 +279,22 @@ impl PurgePosition {
     }
 }
 
+/// Lets a purge pass the many rows that earlier runs have kept. It only saves work, and never makes a row expire.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Bookmark {
+    /// The rows before this time were needed when they were last examined.
+    pub(crate) until: SystemTime,
+    /// Where the next run examines some of them again, or `None` to start with the oldest.
+    pub(crate) revisit: Option<PurgePosition>,
+}
+
+/// The bookmarks that a run leaves to the next one, in whichever process, by the [names](Expiry::name) of their rows.
+pub(crate) type Bookmarks = IndexMap<String, Bookmark>;
+
+impl Report for Bookmarks {
+    const KIND: &'static str = "purge";
+}
+
 /// The result of a purge batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Purged {
@@ -208,36 +311,24 @@ pub(crate) enum Purged {
     },
 }
 
-/// Does the part of a batch that is the same on every database, in the batch's transaction.
+/// Raises the watermark after a batch has deleted rows, in that batch's transaction.
 pub(in crate::db) async fn finish_batch<Db: Dialect>(
     conn: &mut Db::Connection,
     tables: &TableNames,
     batch: &PurgeBatch<'_>,
-    mut examined: u64,
+    examined: u64,
     removed: u64,
     next: Option<PurgePosition>,
 ) -> sqlx::Result<Purged> {
-    match batch.expiry.rows {
-        PurgeTarget::Claims => {
-            let mut forgotten = 0;
-            if examined < batch.limit.into() {
-                forgotten = purge_discarded::<Db>(conn, tables, batch).await?;
-            }
-            examined += forgotten;
-            // Consumers without a creation time get a watermark too, so that they can add `created_at` later.
-            if removed + forgotten > 0
-                && let Owner::Consumer(consumer) = &batch.expiry.owner
-            {
-                ConsumerRows::<Db>::in_tables(conn, tables)
-                    .raise_watermark(consumer, batch.watermark)
-                    .await?;
-            }
-        }
-        PurgeTarget::Stored if examined < batch.limit.into() => {
-            examined += erase_replayed::<Db>(conn, tables, batch).await?
+    match (batch.expiry.rows, &batch.expiry.consumer) {
+        // Consumers without a creation time get a watermark too, so that they can add `created_at` later.
+        (PurgeTarget::Claims | PurgeTarget::Discarded, Some(consumer)) if removed > 0 => {
+            ConsumerRows::<Db>::in_tables(conn, tables)
+                .raise_watermark(consumer, batch.watermark)
+                .await?;
         }
         // This tells a resend how far back the outbox is complete.
-        PurgeTarget::Sent if removed > 0 => {
+        (PurgeTarget::Sent, _) if removed > 0 => {
             let (relay, time) = (&tables.relay, time_literal::<Db>(batch.watermark));
             let update = format!(
                 "UPDATE {relay} SET watermark = {time} WHERE id = 1 AND (watermark IS NULL OR watermark < {time})"
@@ -253,75 +344,83 @@ pub(in crate::db) async fn finish_batch<Db: Dialect>(
     })
 }
 
-/// Erases a batch of the owner's expired replayed dead letters, and returns their number.
-async fn erase_replayed<Db: Dialect>(
+/// Runs a batch that does not [delete](Expiry::deletes). It needs no position, because erased rows leave the index.
+pub(in crate::db) async fn erase_expired<Db: Dialect>(
     conn: &mut Db::Connection,
     tables: &TableNames,
     batch: &PurgeBatch<'_>,
-) -> sqlx::Result<u64> {
+) -> sqlx::Result<Purged> {
+    let (table, time) = batch.expiry.rows.table_and_time(tables);
     let select = Query::<Db>::new(format!(
-        "SELECT id, message_id, NULL AS consumer FROM {letters} WHERE replayed_at < {cutoff} AND {HAS_PAYLOAD} \
-         AND {is_in_scope} ORDER BY id LIMIT {limit}",
-        limit = batch.limit,
-        letters = tables.dead_letters,
-        is_in_scope = is_letter_in_scope(PurgeTarget::Stored, tables),
-        cutoff = time_literal::<Db>(batch.cutoff),
+        "SELECT id, message_id, NULL AS consumer FROM {table} WHERE {} AND {time} < {} ORDER BY {time} LIMIT $3",
+        is_in_scope::<Db>(batch, tables),
+        time_literal::<Db>(batch.cutoff),
     ));
-    let select = select
-        .id(batch.expiry.owner.consumer())
-        .integer(batch.expiry.retention.as_secs());
-    let rows = select.uncached().all(conn).await?;
-    let rows: Vec<_> = rows
-        .iter()
-        .map(ErasableRow::read)
-        .collect::<Result<_, _>>()?;
-    if rows.is_empty() {
-        return Ok(0);
-    }
-    Erasable::DeadLetters.erase::<Db>(conn, tables, &rows).await
+    let rows = with_scope(select, batch).integer(batch.limit);
+    let rows = rows.uncached().all(conn).await?;
+    let rows: sqlx::Result<Vec<_>> = rows.iter().map(ErasableRow::read).collect();
+    let erased = match &*rows? {
+        [] => 0,
+        rows => {
+            Erasable::DeadLetters
+                .erase::<Db>(conn, tables, rows)
+                .await?
+        }
+    };
+    finish_batch::<Db>(conn, tables, batch, erased, erased, None).await
 }
 
-/// Returns the condition that a row belongs to the owner `$5`, whose recorded retention is still at most `$6` seconds.
+/// Binds the parameters of [`is_in_scope`], which are the first two.
+pub(in crate::db) fn with_scope<'a, Db: Dialect>(
+    query: Query<'a, Db>,
+    batch: &PurgeBatch<'a>,
+) -> Query<'a, Db> {
+    let expiry = batch.expiry;
+    let query = query.id(expiry.consumer.as_deref());
+    query.integer(expiry.retention.as_secs())
+}
+
+/// Returns the condition that a row belongs to the owner `$1`, whose recorded retention is still at most `$2` seconds.
 ///
 /// A purge can run for hours, and must stop when a deploy raises the retention.
-pub(in crate::db) fn is_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
-    let all_identified = match rows {
-        PurgeTarget::Claims => format!(" AND {}", is_all_identified(tables, "$5")),
-        _ => String::new(),
+pub(in crate::db) fn is_in_scope<Db: Dialect>(
+    batch: &PurgeBatch<'_>,
+    tables: &TableNames,
+) -> String {
+    let (expiry, rows) = (batch.expiry, batch.expiry.rows);
+    // Without a consumer, every consumer's record and messages count.
+    let is_own = expiry
+        .consumer
+        .as_ref()
+        .map_or("TRUE", |_| "consumer_name = $1");
+    let records = match rows {
+        PurgeTarget::Sent => &tables.relay,
+        _ => &tables.consumers,
     };
-    let record = match rows {
-        PurgeTarget::Sent => format!("{} AS recorded WHERE recorded.id = 1", tables.relay),
-        _ => format!(
-            "{} AS recorded WHERE recorded.consumer_name = $5",
-            tables.consumers
+    let mut conditions = vec![
+        expiry.selects::<Db>("$1"),
+        format!(
+            "(SELECT max({}) FROM {records} AS recorded WHERE {is_own}) <= $2",
+            rows.retention_column()
         ),
-    };
-    format!(
-        "{} AND (SELECT {} FROM {record}) <= $6{all_identified}",
-        rows.belongs_to("$5"),
-        rows.retention_column(),
-    )
-}
-
-/// Returns the condition that `consumer`, which is an SQL expression, has no unidentified message.
-///
-/// Such a message may be a copy of any other, so the purge must forget none.
-fn is_all_identified(tables: &TableNames, consumer: &str) -> String {
-    let messages = &tables.messages;
-    format!(
-        "0 = (SELECT count(*) FROM {messages} AS queued WHERE message_id IS NULL AND consumer_name = {consumer})"
-    )
-}
-
-/// Like [`is_in_scope`] for a dead letter that expires with `rows`, with the owner as `$1` and the seconds as `$2`.
-///
-/// Dead letters without a consumer expire with the longest recorded retention.
-fn is_letter_in_scope(rows: PurgeTarget, tables: &TableNames) -> String {
-    let (retention, consumers) = (rows.retention_column(), &tables.consumers);
-    format!(
-        "(consumer_name = $1 AND (SELECT {retention} FROM {consumers} WHERE consumer_name = $1) <= $2 \
-         OR consumer_name IS NULL AND (SELECT max({retention}) FROM {consumers}) <= $2)"
-    )
+    ];
+    // An unidentified message may be a copy of any other, so the purge must forget none.
+    if matches!(rows, PurgeTarget::Claims | PurgeTarget::Discarded) {
+        conditions.push(format!(
+            "0 = (SELECT count(*) FROM {} AS queued WHERE message_id IS NULL AND {is_own})",
+            tables.messages
+        ));
+    }
+    // The watermark takes over from the entry, so it must pass a creation time that was ahead of the clock.
+    if rows == PurgeTarget::Discarded {
+        let watermark = time_literal::<Db>(batch.watermark);
+        conditions.push(format!("(created_at IS NULL OR created_at < {watermark})"));
+    }
+    if let Some(since) = batch.since {
+        let (_, time) = rows.table_and_time(tables);
+        conditions.push(format!("{time} >= {}", time_literal::<Db>(since)));
+    }
+    conditions.join(" AND ")
 }
 
 /// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
@@ -337,10 +436,10 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
     );
     let is_not_done = &*format!("AND waiting.status <> {Done}");
     let (is_open, is_unfinished) = match rows {
-        PurgeTarget::Sent => return "FALSE".to_owned(),
+        PurgeTarget::Sent | PurgeTarget::Replayed => return "FALSE".to_owned(),
         // An operator can also replay a closed dead letter or a done message, which must not repeat an external call.
         PurgeTarget::Steps => ("", ""),
-        PurgeTarget::Claims => (is_open_or_queued.as_str(), is_not_done),
+        PurgeTarget::Claims | PurgeTarget::Discarded => (is_open_or_queued.as_str(), is_not_done),
         _ => (
             "AND letter.replayed_at IS NULL AND letter.discarded_at IS NULL",
             is_not_done,
@@ -357,38 +456,6 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
         dead_letters = tables.dead_letters,
         messages = tables.messages,
     )
-}
-
-/// Deletes a batch of the owner's expired discarded dead letters, and returns their number.
-async fn purge_discarded<Db: Dialect>(
-    conn: &mut Db::Connection,
-    tables: &TableNames,
-    batch: &PurgeBatch<'_>,
-) -> sqlx::Result<u64> {
-    let (letters, cutoff) = (&tables.dead_letters, time_literal::<Db>(batch.cutoff));
-    // The watermark takes over from the entry, so it must pass a creation time that was ahead of the clock.
-    let is_expired =
-        format!("discarded_at < {cutoff} AND (created_at IS NULL OR created_at < {cutoff})");
-    let select = Query::<Db>::new(format!(
-        "SELECT id FROM {letters} AS old WHERE {is_expired} AND {} AND {} AND NOT {} LIMIT {}",
-        is_all_identified(tables, "$1"),
-        is_letter_in_scope(PurgeTarget::Claims, tables),
-        is_needed(PurgeTarget::Claims, tables),
-        batch.limit,
-    ));
-    let select = select
-        .id(batch.expiry.owner.consumer())
-        .integer(batch.expiry.retention.as_secs());
-    let rows = select.uncached().all(conn).await?;
-    if rows.is_empty() {
-        return Ok(0);
-    }
-    let ids: sqlx::Result<Vec<i64>> = rows.iter().map(|row| row.integer(0)).collect();
-    let delete = format!(
-        "DELETE FROM {letters} WHERE {} AND {is_expired}",
-        has_id(ids?)
-    );
-    Query::<Db>::new(delete).uncached().execute(conn).await
 }
 
 #[cfg(test)]

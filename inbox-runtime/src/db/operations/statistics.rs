@@ -1,58 +1,22 @@
-//! Measures the backlog and the size of the tables. Counts are bounded, and nothing is locked.
+//! Measures the tables. Counts are capped, and nothing is locked.
 
 use std::io;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::schema::TableKind;
 use serde::{Deserialize, Serialize};
 
-use inbox_core::schema::TableKind;
-use indexmap::IndexMap;
-
-use super::retention::{Expiry, PurgeTarget, is_needed};
+use super::retention::{Bookmark, Bookmarks, Expiry, PurgeTarget, is_needed, oldest_rows};
 use crate::db::database::Storage;
 use crate::db::driver::dialect::{Dialect, age, count_up_to, time_literal};
-use crate::db::driver::query::{Query, one_row, run};
+use crate::db::driver::query::{Query, one_row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
-use crate::db::tables::dead_letters::IS_OPEN_LETTER;
-use crate::db::tables::outbox::{OutboxRows, OutboxSize};
-use crate::db::values::status::MessageStatus::{Pending, Stopped, Waiting};
-use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER, MessageStatus};
+use crate::db::tables::outbox::OutboxSize;
+use crate::db::tables::reports::ReportRows;
 
 const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
-
-/// The number of rows to search for the oldest waiting message.
-const SAMPLE: u64 = 10_000;
-
-/// The number of messages that are not finished. Each count stops at [`OutboxSize::MAX_COUNT`].
-///
-/// # Examples
-///
-/// ```
-/// # use inbox_runtime::admin::{Admin, AdminError};
-/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
-/// let unfinished = admin.status().await?.unfinished;
-/// println!("{} dead letters, {} waiting", unfinished.dead_letters, unfinished.waiting);
-/// # Ok(())
-/// # }
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Unfinished {
-    /// Open dead letters.
-    pub dead_letters: u64,
-    /// Messages that are waiting for an attempt, a scheduled time or an earlier message with their ordering key.
-    pub waiting: u64,
-    /// How long the oldest waiting message has been overdue or failing.
-    #[serde(with = "crate::serde_time")]
-    pub oldest_waiting: Duration,
-    /// Ordering keys that are blocked by a dead letter.
-    pub blocked_keys: u64,
-    /// Unsent outbox messages.
-    pub outbox: OutboxSize,
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TableSize {
@@ -68,14 +32,6 @@ pub(crate) struct TableSize {
     pub(crate) purge_lag: Option<Duration>,
     /// The age of the oldest row that the purge may delete once it expires.
     pub(crate) oldest: Option<Duration>,
-}
-
-/// One consumer's share of the first [`MAX_COUNT`] rows in some state.
-pub(crate) struct Tally {
-    pub(crate) consumer: Option<String>,
-    pub(crate) count: u64,
-    /// When the first of them entered that state.
-    pub(crate) since: SystemTime,
 }
 
 /// The statistics queries on one connection.
@@ -95,141 +51,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
         }
     }
 
-    pub(crate) async fn unfinished(&mut self) -> sqlx::Result<Unfinished> {
-        let TableNames {
-            messages,
-            attempts,
-            dead_letters,
-            ..
-        } = self.tables;
-        let [open, pending, waiting, blocking] = [
-            format!("{dead_letters} WHERE {IS_OPEN_LETTER}"),
-            format!("{messages} WHERE status = {Pending}"),
-            self.in_key_index(Waiting),
-            self.in_key_index(Stopped),
-        ]
-        .map(|rows| count_up_to(MAX_COUNT, &rows));
-        let select = format!(
-            "SELECT {open} AS dead_letters, {pending} AS pending, {waiting} AS waiting, {blocking} AS blocked_keys, \
-             (SELECT {age} FROM ( \
-                 SELECT COALESCE(not_before, received_at, \
-                     (SELECT first_failed_at FROM {attempts} AS failed \
-                      WHERE failed.message_id = waiting.message_id AND failed.consumer_name = waiting.consumer_name), \
-                     stored_at) AS since \
-                 FROM {messages} AS waiting WHERE status = {Pending} LIMIT {SAMPLE}) AS sample) AS oldest_age",
-            age = age::<Db>("min(since)"),
-        );
-        let row = one_row::<Db>(self.conn, select).await?;
-        Ok(Unfinished {
-            dead_letters: row.integer("dead_letters")?,
-            waiting: MAX_COUNT.min(row.integer::<u64>("pending")? + row.integer::<u64>("waiting")?),
-            blocked_keys: row.integer("blocked_keys")?,
-            oldest_waiting: Duration::from_micros(row.integer("oldest_age")?),
-            outbox: OutboxRows::<Db>::new(self.conn, self.statements)
-                .size()
-                .await?,
-        })
-    }
-
-    /// Counts each recorded consumer's messages that only wait for their turn, up to [`OutboxSize::MAX_COUNT`].
-    ///
-    /// This needs a transaction, and changes the planner's settings for the rest of it.
-    pub(crate) async fn due(&mut self) -> sqlx::Result<IndexMap<String, u64>> {
-        // With a large backlog, PostgreSQL would spend as long compiling the count as running it.
-        if !Db::BY_INDEX.is_empty() {
-            run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
-        }
-        let names = Query::<Db>::new(format!(
-            "SELECT consumer_name FROM {}",
-            self.tables.consumers
-        ));
-        let mut due = IndexMap::new();
-        for row in names.uncached().all(self.conn).await? {
-            let consumer = row.text(0)?;
-            let select = self.select_due(&consumer);
-            let count = one_row::<Db>(self.conn, select).await?.integer(0)?;
-            due.insert(consumer, MAX_COUNT.min(count));
-        }
-        Ok(due)
-    }
-
-    /// Counts the pending rows that are due, and the due rows of ordering keys that are moving.
-    ///
-    /// The search starts from the heads, so it need not read the rows of a blocked or delayed key. A head that has just
-    /// ended counts too, because a key with a fast handler spends much of its time in that state. Each ORDER BY selects
-    /// an index: with only a LIMIT, the planner may prefer to scan the table.
-    fn select_due(&self, consumer: &str) -> String {
-        let table = &self.tables.messages;
-        let is_ours = format!("consumer_name = {}", Db::text_literal(consumer));
-        let is_due = Db::is_reached("next_attempt_at", Db::CURRENT_TIME);
-        let [new, retries] = [0, 1].map(|is_retry| {
-            format!(
-                "SELECT * FROM (SELECT ordering_key FROM {table} WHERE status = {Pending} AND {is_ours} \
-                 AND is_retry = {is_retry} AND {is_due} ORDER BY next_attempt_at LIMIT {MAX_COUNT}) AS sample"
-            )
-        });
-        let of_key =
-            format!("{table} WHERE {is_ours} AND ordering_key = moving_key AND {IS_NOT_OVER}");
-        // With a plain join, or with `=` on the status, PostgreSQL may choose a plan that reads other keys' rows.
-        let followers = match Db::HAS_LATERAL {
-            true => format!(
-                "LATERAL (SELECT next_attempt_at FROM {of_key} AND status >= {Waiting} \
-                 ORDER BY status, id LIMIT {MAX_COUNT}) AS follower"
-            ),
-            false => format!("{of_key} AND status = {Waiting}"),
-        };
-        format!(
-            "WITH due AS ({new} UNION ALL {retries}), \
-             claimed AS (SELECT consumer_name, ordering_key FROM {table} WHERE {IS_CLAIMED} \
-                 ORDER BY claimed_at LIMIT {MAX_COUNT}), \
-             moving AS (SELECT ordering_key AS moving_key FROM due \
-                 UNION SELECT ordering_key FROM claimed WHERE {is_ours}), \
-             queued AS (SELECT next_attempt_at FROM moving CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
-             SELECT count(*) + CASE WHEN count(*) < {MAX_COUNT} \
-                 THEN (SELECT count(*) FROM queued WHERE {is_due}) ELSE 0 END FROM due"
-        )
-    }
-
-    /// Counts each consumer's open dead letters.
-    pub(crate) async fn dead_letters(&mut self) -> sqlx::Result<Vec<Tally>> {
-        let rows = format!("{} WHERE {IS_OPEN_LETTER}", self.tables.dead_letters);
-        self.tally("last_failed_at", &rows).await
-    }
-
-    /// Counts each consumer's blocked ordering keys.
-    pub(crate) async fn blocked_keys(&mut self) -> sqlx::Result<Vec<Tally>> {
-        // `next_attempt_at` is set together with the status.
-        let rows = self.in_key_index(Stopped);
-        self.tally("next_attempt_at", &rows).await
-    }
-
-    async fn tally(&mut self, time: &str, rows: &str) -> sqlx::Result<Vec<Tally>> {
-        let select = Query::<Db>::new(format!(
-            "SELECT consumer_name, count(*) AS found, {} AS earliest \
-             FROM (SELECT consumer_name, {time} AS since FROM {rows} LIMIT {MAX_COUNT}) AS sample \
-             GROUP BY consumer_name ORDER BY earliest",
-            Db::epoch_microseconds("min(since)")
-        ));
-        let rows = select.uncached().all(self.conn).await?;
-        let tallies = rows.iter().map(|row| {
-            Ok(Tally {
-                consumer: row.optional_text("consumer_name")?,
-                count: row.integer("found")?,
-                since: row.time("earliest")?,
-            })
-        });
-        tallies.collect()
-    }
-
-    /// Repeats the condition of the partial index on ordering keys, so that the index is used.
-    fn in_key_index(&self, status: MessageStatus) -> String {
-        format!(
-            "{} WHERE ordering_key IS NOT NULL AND {IS_NOT_OVER} AND status = {status}",
-            self.tables.messages
-        )
-    }
-
-    /// Measures the tables that grow.
+    /// Measures the tables that grow. This needs a transaction, and changes the planner's settings for the rest of it.
     pub(crate) async fn sizes(&mut self, expiries: &[Expiry]) -> sqlx::Result<Vec<TableSize>> {
         let (tables, mut sizes) = (self.tables, Vec::new());
         // Counting distributed claims would wait for as long as one of their nodes is frozen.
@@ -256,7 +78,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
                 .text(tables.plain.schema_name())
                 .text(name);
             let size = size.uncached().one(self.conn).await?;
-            let mut measured = TableSize {
+            let measured = TableSize {
                 name: name.to_owned(),
                 rows: match found.integer(0)? {
                     MAX_COUNT => MAX_COUNT.max(size.integer("row_count")?),
@@ -267,19 +89,17 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
                 purge_lag: None,
                 oldest: None,
             };
-            for expiry in expiries {
-                if Some(expiry.rows) == expiring {
-                    let oldest = self.oldest(expiry).await?;
-                    let lag = oldest
-                        .unwrap_or_default()
-                        .saturating_sub(expiry.retention + expiry.margin);
-                    measured.retention = measured.retention.max(Some(expiry.retention));
-                    measured.purge_lag = measured.purge_lag.max(Some(lag));
-                    measured.oldest = measured.oldest.max(oldest);
-                }
-            }
-            sizes.push(measured);
+            sizes.push((measured, expiring));
         }
+        let bookmarks = ReportRows::<Db>::new(self.conn, self.statements)
+            .latest()
+            .await?;
+        for (table, expiring) in &mut sizes {
+            let own = expiries.iter().filter(|it| Some(it.rows) == *expiring);
+            self.measure_ages(table, &Vec::from_iter(own.cloned()), &bookmarks)
+                .await?;
+        }
+        let mut sizes = Vec::from_iter(sizes.into_iter().map(|(table, _)| table));
         if expiries.iter().any(|expiry| expiry.has_partitions) {
             sizes.insert(1, self.partitioned_size(expiries).await?);
         }
@@ -309,48 +129,90 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
         })
     }
 
-    /// Returns the age of an owner's oldest row that is not needed. Finds nothing if the oldest 1,000 all are.
-    async fn oldest(&mut self, expiry: &Expiry) -> sqlx::Result<Option<Duration>> {
-        let (table, time) = expiry.rows.table_and_time(self.tables);
-        let select = Query::<Db>::new(format!(
-            "SELECT {age} FROM (SELECT {key}, {time} AS since FROM {table} WHERE {is_owned} AND {time} <= {now} \
-             ORDER BY {time} LIMIT 1000) AS old WHERE NOT {is_needed}",
-            age = age::<Db>("min(since)"),
-            key = expiry.rows.key().join(", "),
-            is_owned = expiry.rows.belongs_to("$1"),
-            now = Db::CURRENT_TIME,
-            is_needed = is_needed(expiry.rows, self.tables),
-        ));
-        let row = select
-            .id(expiry.owner.consumer())
-            .uncached()
-            .one(self.conn)
-            .await?;
-        let age = row.optional_integer(0)?;
-        Ok(age.map(|age| Duration::from_micros(age.max(0).unsigned_abs())))
+    /// Sets a table's retention, its purge lag and the age of its oldest row, each to the maximum of its owners.
+    async fn measure_ages(
+        &mut self,
+        table: &mut TableSize,
+        expiries: &[Expiry],
+        bookmarks: &Bookmarks,
+    ) -> sqlx::Result<()> {
+        let times = oldest_rows::<Db>(self.conn, self.statements, expiries, |_| Duration::ZERO);
+        let (times, now) = (times.await?, Db::now(self.conn).await?);
+        for (expiry, time) in expiries.iter().zip(times) {
+            let lag =
+                |age: Option<Duration>| age.unwrap_or_default().saturating_sub(expiry.max_age());
+            let mut oldest = time.map(|time| now.duration_since(time).unwrap_or_default());
+            // An expired row may still be needed. That takes another query, unless it cannot change a maximum.
+            if !lag(oldest).is_zero()
+                && (oldest > table.oldest || Some(lag(oldest)) > table.purge_lag)
+            {
+                oldest = self.oldest(expiry, bookmarks.get(&expiry.name())).await?;
+            }
+            table.retention = table.retention.max(Some(expiry.retention));
+            table.purge_lag = table.purge_lag.max(Some(lag(oldest)));
+            table.oldest = table.oldest.max(oldest);
+        }
+        Ok(())
     }
 
-    /// Counts an owner's rows that are older than `cutoff`, up to `limit`.
+    /// Returns the age of an owner's oldest row, apart from the expired ones that are needed or that the purge has
+    /// kept. Finds nothing if the first 1,000 all are.
+    async fn oldest(
+        &mut self,
+        expiry: &Expiry,
+        kept: Option<&Bookmark>,
+    ) -> sqlx::Result<Option<Duration>> {
+        let (table, time) = expiry.rows.table_and_time(self.tables);
+        let is_new = kept.map(|it| format!("AND {time} >= {}", time_literal::<Db>(it.until)));
+        let select = Query::<Db>::new(format!(
+            "SELECT {age} FROM (SELECT {columns}, {time} AS since FROM {table} \
+                 WHERE {is_owned} {is_new} AND {time} <= {now} ORDER BY {time} LIMIT 1000) AS old \
+             WHERE since > {cutoff} OR NOT {is_needed} ORDER BY since LIMIT 1",
+            age = age::<Db>("since"),
+            columns = expiry.rows.columns(),
+            is_owned = expiry.selects::<Db>("$1"),
+            is_new = is_new.unwrap_or_default(),
+            now = Db::CURRENT_TIME,
+            cutoff = Db::now_plus(&format!("(-{})", expiry.max_age().as_micros())),
+            is_needed = is_needed(expiry.rows, self.tables),
+        ));
+        let select = select.id(expiry.consumer.as_deref()).uncached();
+        let row = select.optional(self.conn).await?;
+        row.map(|row| row.integer(0).map(Duration::from_micros))
+            .transpose()
+    }
+
+    /// Counts an owner's rows that are older than `cutoff` and not needed. Also returns whether it has stopped
+    /// after examining `limit` rows.
     pub(crate) async fn expired(
         &mut self,
         expiry: &Expiry,
         cutoff: SystemTime,
         limit: u64,
-    ) -> sqlx::Result<u64> {
+    ) -> sqlx::Result<(u64, bool)> {
         let (table, time) = expiry.rows.table_and_time(self.tables);
         let ahead = format!(
             "({} - ({}))",
             microseconds(cutoff).saturating_sub(expiry.margin.as_micros()),
             Db::epoch_microseconds(Db::CURRENT_TIME)
         );
+        // `old` is a subquery, because Citus cannot look up plain tables while it scans a distributed one.
         let rows = format!(
-            "{table} WHERE {} AND {time} < {}",
-            expiry.rows.belongs_to("$1"),
+            "(SELECT {} FROM {table} WHERE {} AND {time} < {} LIMIT {limit}) AS old",
+            expiry.rows.columns(),
+            expiry.selects::<Db>("$1"),
             Db::now_plus(&ahead)
         );
-        let select = Query::<Db>::new(format!("SELECT {}", count_up_to(limit, &rows)));
-        let select = select.id(expiry.owner.consumer()).uncached();
-        select.one(self.conn).await?.integer(0)
+        let select = Query::<Db>::new(format!(
+            "SELECT count(*) AS examined, count(CASE WHEN NOT {} THEN 1 END) AS unneeded FROM {rows}",
+            is_needed(expiry.rows, self.tables)
+        ));
+        let select = select.id(expiry.consumer.as_deref()).uncached();
+        let row = select.one(self.conn).await?;
+        Ok((
+            row.integer("unneeded")?,
+            row.integer::<u64>("examined")? == limit,
+        ))
     }
 
     /// Returns `true` if no table has a message that was sent at `time`, although its consumer has an older claim.

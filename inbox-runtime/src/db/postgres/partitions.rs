@@ -243,7 +243,7 @@ impl Partitioning for Postgres {
         expiry: &Expiry,
         cutoff: SystemTime,
     ) -> sqlx::Result<Option<u64>> {
-        let Some(consumer) = expiry.owner.consumer() else {
+        let Some(consumer) = expiry.consumer.as_deref() else {
             return Ok(None);
         };
         let (names, parent) = (&statements.tables, &statements.tables.partitioned);

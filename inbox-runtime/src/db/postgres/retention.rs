@@ -6,10 +6,11 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres};
 use super::dialect::{Statements, milliseconds};
 use crate::db::database::Purging;
 use crate::db::driver::query::{Query, one_row};
+use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::operations::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, finish_batch, is_in_scope,
-    is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, STATEMENT_TIMEOUT, erase_expired,
+    finish_batch, is_in_scope, is_needed, with_scope,
 };
 
 impl Purging for Postgres {
@@ -28,50 +29,59 @@ impl Purging for Postgres {
             tx.rollback().await?;
             return Ok(Purged::Elsewhere);
         }
-        let (table, time) = batch.expiry.rows.table_and_time(&statements.tables);
-        let key = batch.expiry.rows.key();
-        // The DELETE compares the time too, in case a row has changed. `IS TRUE` keeps that comparison from becoming a
-        // join. With stale statistics, a join took 27 s instead of 20 ms to delete 1,000 of 50,000 rows.
-        // `old` is a subquery, because Citus cannot look up plain tables while it scans a distributed one.
-        let row = Query::<Self>::new(format!(
-            "WITH examined AS MATERIALIZED ( \
-                 SELECT {key}, {time} AS at, {is_needed} AS is_needed FROM ( \
-                     SELECT {key}, {time} FROM {table} \
-                     WHERE {is_in_scope} AND {time} >= $1::timestamptz AND {time} < to_timestamp($2 / 1e6) \
-                     ORDER BY {time} OFFSET $3 LIMIT $4) AS old), \
-             removed AS ( \
-                 DELETE FROM {table} WHERE {first} = ANY (ARRAY (SELECT {first} FROM examined)) \
-                 AND (({key}, {time}) IN (SELECT {key}, at FROM examined WHERE NOT is_needed)) IS TRUE RETURNING 1) \
-             SELECT count(*) AS examined, (SELECT count(*) FROM removed) AS removed, max(at)::text AS last_at, \
-                 count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) AS kept \
-             FROM examined",
-            is_needed = is_needed(batch.expiry.rows, &statements.tables),
-            is_in_scope = is_in_scope(batch.expiry.rows, &statements.tables),
-            first = key[0],
-            key = key.join(", "),
-        ))
+        let purged = match batch.expiry.deletes() {
+            true => delete_expired(&mut tx, &statements.tables, batch).await?,
+            false => erase_expired::<Self>(&mut tx, &statements.tables, batch).await?,
+        };
+        tx.commit().await?;
+        Ok(purged)
+    }
+}
+
+async fn delete_expired(
+    conn: &mut PgConnection,
+    tables: &TableNames,
+    batch: &PurgeBatch<'_>,
+) -> sqlx::Result<Purged> {
+    let (table, time) = batch.expiry.rows.table_and_time(tables);
+    let key = batch.expiry.rows.key();
+    // The DELETE compares the time too, in case a row has changed. `IS TRUE` keeps that comparison from becoming a
+    // join. With stale statistics, a join took 27 s instead of 20 ms to delete 1,000 of 50,000 rows.
+    // `old` is a subquery, because Citus cannot look up plain tables while it scans a distributed one.
+    let delete = Query::<Postgres>::new(format!(
+        "WITH examined AS MATERIALIZED ( \
+             SELECT {key}, {time} AS at, {is_needed} AS is_needed FROM ( \
+                 SELECT {columns}, {time} FROM {table} \
+                 WHERE {is_in_scope} AND {time} >= $3::timestamptz AND {time} < to_timestamp($4 / 1e6) \
+                 ORDER BY {time} OFFSET $5 LIMIT $6) AS old), \
+         removed AS ( \
+             DELETE FROM {table} WHERE {first} = ANY (ARRAY (SELECT {first} FROM examined)) \
+             AND (({key}, {time}) IN (SELECT {key}, at FROM examined WHERE NOT is_needed)) IS TRUE RETURNING 1) \
+         SELECT count(*) AS examined, (SELECT count(*) FROM removed) AS removed, max(at)::text AS last_at, \
+             count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) AS kept \
+         FROM examined",
+        is_needed = is_needed(batch.expiry.rows, tables),
+        is_in_scope = is_in_scope::<Postgres>(batch, tables),
+        columns = batch.expiry.rows.columns(),
+        first = key[0],
+        key = key.join(", "),
+    ));
+    let row = with_scope(delete, batch)
         .text(batch.from.map_or("-infinity", |from| &from.at))
         .integer(microseconds(batch.cutoff))
         .integer(batch.from.map_or(0, |from| from.kept))
         .integer(batch.limit)
-        .id(batch.expiry.owner.consumer())
-        .integer(batch.expiry.retention.as_secs())
         .uncached()
-        .one(&mut tx)
+        .one(conn)
         .await?;
-        let removed = row.integer("removed")?;
-        let (examined, last, kept) = (
-            row.integer("examined")?,
-            row.optional_text("last_at")?,
-            row.integer("kept")?,
-        );
-        let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
-        let purged =
-            finish_batch::<Self>(&mut tx, &statements.tables, batch, examined, removed, next)
-                .await?;
-        tx.commit().await?;
-        Ok(purged)
-    }
+    let removed = row.integer("removed")?;
+    let (examined, last, kept) = (
+        row.integer("examined")?,
+        row.optional_text("last_at")?,
+        row.integer("kept")?,
+    );
+    let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
+    finish_batch::<Postgres>(conn, tables, batch, examined, removed, next).await
 }
 
 /// The plan must not depend on statistics, which may be missing. The default plan then sorts 100,000 claims to find

@@ -60,12 +60,26 @@ impl Dialect for Sqlite {
         &statements.shared_sql
     }
 
-    // SQLite keeps no estimate, so this reads the table.
-    fn size_of(_statements: &Self::Statements, table: &str) -> String {
+    /// SQLite keeps no estimate, so this reads the first pages of each b-tree, and multiplies the mean number of
+    /// children at each level to get the number of leaves. That is exact for a tree that is read completely.
+    fn size_of(_statements: &Self::Statements, _table: &str) -> String {
+        const PAGES: u32 = 200;
+        // A page's path is `/` for the root, and four characters longer at each level.
+        let children = [1, 5, 9, 13, 17].map(|length| {
+            format!("COALESCE(avg(ncell + 1) FILTER (WHERE pagetype = 'internal' AND length(path) = {length}), 1)")
+        });
+        let total = |column: &str| {
+            format!(
+                "(SELECT CAST(round(sum({column}) * {} / max(sum(pagetype = 'leaf'), 1)) AS INTEGER) \
+                 FROM (SELECT * FROM dbstat($1) WHERE dbstat.name = part.name LIMIT {PAGES}))",
+                children.join(" * ")
+            )
+        };
         format!(
-            "SELECT (SELECT count(*) FROM {table}) AS row_count, \
-             sum((SELECT pgsize FROM dbstat($1, TRUE) WHERE dbstat.name = part.name)) AS bytes \
-             FROM sqlite_schema AS part WHERE tbl_name = $2"
+            "SELECT sum(CASE WHEN type = 'table' THEN {} END) AS row_count, sum({}) AS bytes \
+             FROM sqlite_schema AS part WHERE tbl_name = $2",
+            total("ncell"),
+            total("pgsize"),
         )
     }
 

@@ -9,8 +9,8 @@ use crate::db::driver::query::Query;
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::operations::retention::{
-    LOCK_TIMEOUT, PurgeBatch, PurgePosition, PurgeTarget, Purged, finish_batch, is_in_scope,
-    is_needed,
+    LOCK_TIMEOUT, PurgeBatch, PurgePosition, Purged, erase_expired, finish_batch, is_in_scope,
+    is_needed, with_scope,
 };
 
 impl Partitioning for Sqlite {}
@@ -23,46 +23,54 @@ impl Purging for Sqlite {
     ) -> sqlx::Result<Purged> {
         let busy_timeout = replace_busy_timeout(conn, LOCK_TIMEOUT).await?;
         let mut tx = conn.begin_with("BEGIN IMMEDIATE").await?;
-        let cutoff =
-            Query::<Self>::new("SELECT strftime('%Y-%m-%dT%H:%M:%fZ', $1 / 1e6, 'unixepoch')");
-        let cutoff = cutoff.integer(microseconds(batch.cutoff));
-        let cutoff = cutoff.one(&mut tx).await?.text(0)?;
-        let [examine, delete] =
-            examine_and_delete(&statements.tables, batch.expiry.rows).map(|text| {
-                Query::<Self>::new(text)
-                    .text(batch.from.map_or("", |from| &from.at))
-                    .text(&*cutoff)
-                    .integer(batch.limit)
-                    .integer(batch.from.map_or(0, |from| from.kept))
-                    .id(batch.expiry.owner.consumer())
-                    .integer(batch.expiry.retention.as_secs())
-            });
-        let row = examine.one(&mut tx).await?;
-        let removed = delete.execute(&mut tx).await?;
-        let (examined, last, kept) = (
-            row.integer("examined")?,
-            row.optional_text("last_at")?,
-            row.integer("kept")?,
-        );
-        let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
-        let purged =
-            finish_batch::<Self>(&mut tx, &statements.tables, batch, examined, removed, next)
-                .await?;
+        let purged = match batch.expiry.deletes() {
+            true => delete_expired(&mut tx, &statements.tables, batch).await?,
+            false => erase_expired::<Self>(&mut tx, &statements.tables, batch).await?,
+        };
         tx.commit().await?;
         replace_busy_timeout(conn, busy_timeout).await?;
         Ok(purged)
     }
 }
 
-fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
+async fn delete_expired(
+    conn: &mut SqliteConnection,
+    tables: &TableNames,
+    batch: &PurgeBatch<'_>,
+) -> sqlx::Result<Purged> {
+    let cutoff =
+        Query::<Sqlite>::new("SELECT strftime('%Y-%m-%dT%H:%M:%fZ', $1 / 1e6, 'unixepoch')");
+    let cutoff = cutoff.integer(microseconds(batch.cutoff));
+    let cutoff = cutoff.one(conn).await?.text(0)?;
+    let [examine, delete] = examine_and_delete(tables, batch).map(|text| {
+        with_scope(Query::<Sqlite>::new(text), batch)
+            .text(batch.from.map_or("", |from| &from.at))
+            .text(&*cutoff)
+            .integer(batch.limit)
+            .integer(batch.from.map_or(0, |from| from.kept))
+            .uncached()
+    });
+    let row = examine.one(conn).await?;
+    let removed = delete.execute(conn).await?;
+    let (examined, last, kept) = (
+        row.integer("examined")?,
+        row.optional_text("last_at")?,
+        row.integer("kept")?,
+    );
+    let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
+    finish_batch::<Sqlite>(conn, tables, batch, examined, removed, next).await
+}
+
+fn examine_and_delete(tables: &TableNames, batch: &PurgeBatch<'_>) -> [String; 2] {
+    let rows = batch.expiry.rows;
     let (table, time) = rows.table_and_time(tables);
     let key = rows.key().join(", ");
-    let is_in_scope = is_in_scope(rows, tables);
+    let is_in_scope = is_in_scope::<Sqlite>(batch, tables);
     // A manually edited time may sort before the cutoff although it is later, or is not a valid time.
-    let is_young = format!("(julianday({time}, 'auto') < julianday($2)) IS NOT TRUE");
+    let is_young = format!("(julianday({time}, 'auto') < julianday($4)) IS NOT TRUE");
     let examined = format!(
         "SELECT {key}, {time} AS at, ({is_young} OR {}) AS is_needed FROM {table} AS old \
-         WHERE {is_in_scope} AND {time} >= $1 AND {time} < $2 ORDER BY {time} LIMIT $3 OFFSET $4",
+         WHERE {is_in_scope} AND {time} >= $3 AND {time} < $4 ORDER BY {time} LIMIT $5 OFFSET $6",
         is_needed(rows, tables)
     );
     [
@@ -81,14 +89,17 @@ fn examine_and_delete(tables: &TableNames, rows: PurgeTarget) -> [String; 2] {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
     use super::*;
     use crate::db::database::Storage as _;
+    use crate::db::operations::retention::{Expiry, PurgeTarget};
     use inbox_core::schema::Tables;
 
     async fn plan(conn: &mut SqliteConnection, statement: &str) -> Vec<String> {
         let explain = Query::<Sqlite>::new(format!("EXPLAIN QUERY PLAN {statement}"));
-        let explain = explain.text("").text("2").integer(10).integer(0);
         let explain = explain.id("billing").integer(60);
+        let explain = explain.text("").text("2").integer(10).integer(0);
         let rows = explain.all(conn).await.unwrap();
         rows.iter().map(|row| row.text("detail").unwrap()).collect()
     }
@@ -113,19 +124,40 @@ mod tests {
                 PurgeTarget::Stored,
                 "(consumer_name=? AND done_at>? AND done_at<?)",
             ),
+            (
+                PurgeTarget::Discarded,
+                "(consumer_name=? AND discarded_at>? AND discarded_at<?)",
+            ),
             (PurgeTarget::Sent, "(sent_at>? AND sent_at<?)"),
             (
                 PurgeTarget::Steps,
                 "(consumer_name=? AND written_at>? AND written_at<?)",
             ),
         ] {
-            for statement in &examine_and_delete(&tables, rows) {
+            let expiry = Expiry {
+                rows,
+                consumer: (rows != PurgeTarget::Sent).then(|| "billing".to_owned()),
+                retention: Duration::ZERO,
+                margin: Duration::ZERO,
+                has_partitions: false,
+            };
+            let batch = PurgeBatch {
+                expiry: &expiry,
+                cutoff: UNIX_EPOCH,
+                watermark: UNIX_EPOCH,
+                limit: 10,
+                since: None,
+                from: None,
+            };
+            for statement in &examine_and_delete(&tables, &batch) {
                 let plan = plan(&mut conn, statement).await;
                 assert!(plan.iter().any(|step| step.contains(index)), "{plan:#?}");
                 for step in &plan {
                     // Scanning the examined rows is fine, because there are few.
                     let is_whole = step.strip_prefix("SCAN ").is_some_and(|what| {
-                        !what.starts_with("examined") && !what.starts_with('(')
+                        !["examined", "(", "recorded"]
+                            .iter()
+                            .any(|it| what.starts_with(it))
                     });
                     let sorts = step.contains("TEMP B-TREE");
                     assert!(!is_whole && !sorts, "{step} in {plan:#?}");

@@ -5,7 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::db::driver::dialect::{Dialect, as_micros};
-use crate::db::driver::query::{Query, Row};
+use crate::db::driver::query::{Query, Row, one_row};
 
 /// How long entries are kept. Replays of stored messages are kept until they are deleted by hand.
 const RETENTION: Duration = Duration::from_hours(90 * 24);
@@ -74,6 +74,16 @@ impl<'c, Db: Dialect> AuditRows<'c, Db> {
         );
         let update = Query::<Db>::new(update).id(id).text(result);
         update.execute(self.conn).await.map(drop)
+    }
+
+    /// Returns when an action last began or ended. It misses the end of one during which many others began.
+    pub(crate) async fn last_action_at(&mut self) -> sqlx::Result<Option<SystemTime>> {
+        let select = format!(
+            "SELECT {} FROM (SELECT started_at, finished_at FROM {} ORDER BY started_at DESC LIMIT 20) AS latest",
+            Db::epoch_microseconds("max(COALESCE(finished_at, started_at))"),
+            self.table,
+        );
+        one_row::<Db>(self.conn, select).await?.optional_time(0)
     }
 
     /// Returns the latest entries, newest first.

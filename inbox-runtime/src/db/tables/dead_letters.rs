@@ -22,6 +22,10 @@ use crate::db::values::tenant::without_tenant;
 /// The condition that a dead letter waits for an operator.
 pub(in crate::db) const IS_OPEN_LETTER: &str = "replayed_at IS NULL AND discarded_at IS NULL";
 
+/// Like [`IS_OPEN_LETTER`], for a query that reads all of them. Only this form can use their partial index.
+pub(in crate::db) const ALL_OPEN_LETTERS: &str =
+    "replayed_at IS NULL AND discarded_at IS NULL AND COALESCE(replayed_at, discarded_at) IS NULL";
+
 /// The condition that an open or discarded dead letter keeps copies from running. The `sql` folder repeats it.
 pub(in crate::db) const IS_BLOCKING: &str = "replayed_at IS NULL \
      AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')";
@@ -344,7 +348,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     /// Builds a query for the entries that match `filter`. `select` gets the text that follows FROM.
     fn search<'f>(&self, filter: &'f Filter, select: impl FnOnce(&str) -> String) -> Query<'f, Db> {
         let mut conditions = String::from(match filter.state.unwrap_or_default() {
-            DeadLetterState::Open => IS_OPEN_LETTER,
+            DeadLetterState::Open => ALL_OPEN_LETTERS,
             DeadLetterState::Replayed => "replayed_at IS NOT NULL AND discarded_at IS NULL",
             DeadLetterState::All => "discarded_at IS NULL",
             DeadLetterState::Discarded => "discarded_at IS NOT NULL",

@@ -12,6 +12,9 @@ use crate::db::driver::query::Query;
 use crate::db::values::dead_letter::DeadLetter;
 use crate::db::values::failure_text::storable;
 
+/// COALESCE keeps a lookup away from the purge's index, which looks empty to the planner until the next ANALYZE.
+const IS_DISCARDED: &str = "COALESCE(discarded_at IS NOT NULL, FALSE)";
+
 impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// Replaces the message of a locked entry with its hash.
     pub(crate) async fn discard(self, id: i64) -> sqlx::Result<()> {
@@ -39,7 +42,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         };
         // If an entry was replayed before its discard, this may be the replayed message, which is the only copy.
         let select = Query::<Db>::new(format!(
-            "SELECT id FROM {} WHERE message_id = $1 AND discarded_at IS NOT NULL AND ( \
+            "SELECT id FROM {} WHERE message_id = $1 AND {IS_DISCARDED} AND ( \
                  entry_key = $3 AND (replayed_at IS NULL OR replayed_at = discarded_at) \
                  OR consumer_name = $2 AND {IS_BLOCKING} \
                      AND (payload_hash = $4 OR NOT ({HAS_PAYLOAD}) OR {retries_vary})) LIMIT 1",
@@ -61,7 +64,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// The replayed message holds back copies from now on, and later its claim or its dead letter does.
     pub(crate) async fn supersede_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         let update = key.query::<Db>(format!(
-            "UPDATE {} SET replayed_at = discarded_at WHERE {BY_KEY} AND discarded_at IS NOT NULL AND {IS_BLOCKING}",
+            "UPDATE {} SET replayed_at = discarded_at WHERE {BY_KEY} AND {IS_DISCARDED} AND {IS_BLOCKING}",
             self.table
         ));
         update.execute(self.conn).await.map(drop)
@@ -70,7 +73,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// Deletes the discarded entries with this key.
     pub(crate) async fn forget_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         let table = self.table;
-        let delete = format!("DELETE FROM {table} WHERE {BY_KEY} AND discarded_at IS NOT NULL");
+        let delete = format!("DELETE FROM {table} WHERE {BY_KEY} AND {IS_DISCARDED}");
         key.query::<Db>(delete).execute(self.conn).await.map(drop)
     }
 }

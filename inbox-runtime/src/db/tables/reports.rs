@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::db::driver::dialect::{Dialect, as_micros};
-use crate::db::driver::query::{Query, changed};
+use crate::db::driver::query::{Query, all_rows, changed};
 use crate::db::driver::time::microseconds;
 
 /// A kind of report. Other versions read it too, so only add fields, and give each a default.
@@ -119,6 +119,25 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
             .pop()
             .map(|it| it.report)
             .unwrap_or_default())
+    }
+
+    /// Returns the report with this name, and the database's time. It is plain text, so a pooler needs no transaction.
+    pub(crate) async fn get<R: Report>(
+        &mut self,
+        name: &str,
+    ) -> sqlx::Result<Option<(R, SystemTime)>> {
+        let select = format!(
+            "SELECT report, {} AS now_micros FROM {} WHERE kind = '{}' AND name = {}",
+            Db::epoch_microseconds(Db::CURRENT_TIME),
+            self.table,
+            R::KIND,
+            Db::text_literal(name),
+        );
+        let Some(row) = all_rows::<Db>(self.conn, select).await?.pop() else {
+            return Ok(None);
+        };
+        let report = serde_json::from_slice(&row.bytes("report")?).ok();
+        Ok(report.zip(Some(row.time("now_micros")?)))
     }
 
     /// Returns the reports whose names are strictly between two others, sorted by name.

@@ -1,4 +1,4 @@
-//! The owners of records, and of the rows that a record's retention applies to.
+//! The owners of records.
 
 /// The outbox or a consumer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -8,13 +8,6 @@ pub(crate) enum Owner {
 }
 
 impl Owner {
-    pub(crate) fn consumer(&self) -> Option<&str> {
-        match self {
-            Self::Outbox => None,
-            Self::Consumer(name) => Some(name),
-        }
-    }
-
     /// Returns the CLI command that applies `action` to the owner's record.
     pub(crate) fn command(&self, action: &str) -> String {
         match self {

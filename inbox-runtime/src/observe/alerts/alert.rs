@@ -119,6 +119,11 @@ pub enum AlertKind {
     PartitionsRunningOut,
     /// A consumer's claims are partitioned, but its handlers in this process have no `created_at`.
     CreatedAtMissing,
+    /// A [background task](Subject::task) has failed at least three times in a row, and for five seconds. Waiting for
+    /// a lock or the pool counts only after five minutes, and an outage of its server does not count.
+    ///
+    /// Only a success of the same task clears the alert.
+    TaskFailing,
 
     /// Fault: a claim failed because of the schema, the privileges or the session's settings.
     ClaimFailed,
@@ -183,6 +188,8 @@ pub struct Subject {
     pub consumer: Option<String>,
     /// One of that consumer's handlers, as `name (file:line)`.
     pub handler: Option<String>,
+    /// The name of a background task, such as `poll` or `purge`.
+    pub task: Option<String>,
 }
 
 impl Subject {
@@ -209,6 +216,13 @@ impl Subject {
 
     /// Names the subject for use in an alert's detail.
     pub(crate) fn describe(&self) -> String {
+        if let Some(task) = &self.task {
+            let of = self
+                .source
+                .as_ref()
+                .map(|it| format!(" of the source `{it}`"));
+            return format!("the background task `{task}`{}", of.unwrap_or_default());
+        }
         match (&self.consumer, &self.handler, &self.source) {
             (Some(consumer), Some(handler), _) => {
                 format!("the handler {handler} of the consumer `{consumer}`")

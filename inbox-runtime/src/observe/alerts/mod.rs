@@ -3,8 +3,10 @@
 mod active;
 mod alert;
 mod log;
+mod task;
 
 pub(crate) use active::Alerts;
 pub use alert::{Alert, AlertKind, Subject};
 pub use log::LOG_FILTER;
 pub(crate) use log::{ALERT_AFTER, log_alerts};
+pub(crate) use task::TaskHealth;

@@ -57,6 +57,7 @@ catalog! {
     BLOCKED_KEYS "inbox.blocked_keys" "Ordering keys blocked by a dead letter.";
     OUTBOX "inbox.outbox.messages" "Unsent outbox messages.";
     OUTBOX_LAG "inbox.outbox.lag" in Seconds "Age of the oldest pending or waiting outbox message.";
+    COUNTS_AGE "inbox.counts.age" in Seconds "Age of the counts of dead letters, waiting messages and the outbox.";
     ROWS "inbox.table.rows" "Rows in the table, estimated above 100,000.";
     SIZE "inbox.table.size" in Bytes "Size of the table, including its indexes.";
     PURGE_LAG "inbox.table.purge_lag" in Seconds "How long the oldest row has been due for purging.";

@@ -163,11 +163,8 @@ pub(crate) fn record_consumer(
     }
 }
 
-/// `tables` yields each table's size and purge lag.
-pub(crate) fn record_table_stats<'a>(
-    unfinished: &Unfinished,
-    tables: impl Iterator<Item = (&'a TableSize, Duration)>,
-) {
+pub(crate) fn record_counts(unfinished: &Unfinished, age: Duration) {
+    gauge(m::COUNTS_AGE, &[]).set(age.as_secs_f64());
     let outbox = unfinished.outbox;
     gauge(m::DEAD_LETTERS, &[]).set(unfinished.dead_letters as f64);
     gauge(m::WAITING, &[]).set(unfinished.waiting as f64);
@@ -183,10 +180,13 @@ pub(crate) fn record_table_stats<'a>(
     ] {
         gauge(m::OUTBOX, &[("state", state)]).set(messages as f64);
     }
-    for (table, purge_lag) in tables {
+}
+
+pub(crate) fn record_table_stats(tables: &[TableSize]) {
+    for table in tables {
         let name = &[(TABLE, &*table.name)];
         gauge(m::ROWS, name).set(table.rows as f64);
         gauge(m::SIZE, name).set(table.bytes as f64);
-        gauge(m::PURGE_LAG, name).set(purge_lag.as_secs_f64());
+        gauge(m::PURGE_LAG, name).set(table.purge_lag.unwrap_or_default().as_secs_f64());
     }
 }

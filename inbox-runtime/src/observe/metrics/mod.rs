@@ -11,7 +11,7 @@ mod off;
 use facade as instruments;
 pub(crate) use instruments::Counter;
 pub(crate) use meters::{
-    BacklogStats, HAS_METRICS, Meters, SourceMeters, record_consumer, record_health,
+    BacklogStats, HAS_METRICS, Meters, SourceMeters, record_consumer, record_counts, record_health,
     record_table_stats, sent_messages,
 };
 #[cfg(not(feature = "metrics"))]

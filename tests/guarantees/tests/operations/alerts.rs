@@ -27,7 +27,7 @@ const CONFLICT: &str = "DO $$ BEGIN RAISE serialization_failure; END $$";
 const MINUTE: Duration = Duration::from_mins(1);
 
 /// Advances the clock of a single-threaded runtime.
-async fn skip(time: Duration) {
+pub(crate) async fn skip(time: Duration) {
     tokio::time::pause();
     tokio::time::advance(time).await;
     tokio::time::resume();
@@ -168,9 +168,11 @@ on_each_database_tiered!(
         }
         until_raised(&running.monitor(), AlertKind::ManyDeadLetters).await;
         for kind in [AlertKind::DeadLetters, AlertKind::BlockedKeys] {
-            let alerts = until_listed(&sandbox, 1, kind).await;
-            assert_eq!(alerts.subjects(kind), ["books"]);
-            assert!(alerts.text().contains("has 10 "), "{alerts:?}");
+            eventually("all ten are counted", || async {
+                let alerts = until_listed(&sandbox, 1, kind).await;
+                alerts.subjects(kind) == ["books"] && alerts.text().contains("has 10 ")
+            })
+            .await;
         }
 
         let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());

@@ -10,6 +10,8 @@ mod alerts;
 #[cfg(feature = "servers")]
 mod asynchronous_commit;
 #[cfg(feature = "servers")]
+mod background;
+#[cfg(feature = "servers")]
 mod behind;
 #[cfg(feature = "servers")]
 mod citus;
@@ -48,5 +50,6 @@ mod upgrades;
 
 #[cfg(feature = "servers")]
 mod slow {
+    mod growth;
     mod made_by_hand;
 }

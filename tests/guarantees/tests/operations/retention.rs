@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use inbox_guarantees::alerts::{AlertsExt as _, until_cleared, until_raised};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::recorded::Recorded;
 use inbox_guarantees::{
@@ -12,6 +13,7 @@ use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::config::{BuildError, PurgePolicy, Retention};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Inbox, MessageId, SourceConfig, Tx, inbox_handler};
 #[cfg(feature = "servers")]
 use sqlx::{MySql, Postgres};
@@ -28,6 +30,11 @@ const EAGER: fn() -> PurgePolicy = || {
         .interval(Duration::from_secs(1))
         .pause(Duration::from_millis(5))
 };
+
+/// Returns a policy that shares its turn with no other number's, so that only the lock keeps their batches apart.
+fn with_own_turn(number: u64) -> PurgePolicy {
+    EAGER().interval(Duration::from_millis(1000 + number))
+}
 
 /// Database-specific SQL for aging rows and observing deletes.
 trait Aging: TestDatabase {
@@ -705,6 +712,39 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn rows_behind_a_bookmark_are_removed_once_nothing_needs_them() {
+        let sandbox = Db::fresh(6).await;
+        let pool = &sandbox.pool;
+        // Each run examines 100 of them again, and all have the same time.
+        claims(pool, "needed", 350, "5000000").await;
+        let waiting = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at)
+            SELECT 'billing', message_id, 'orders', '[]', '', '2999-01-01 00:00:00.000' FROM inbox_processed_messages";
+        sandbox.run(waiting).await;
+        let inbox = sandbox.inbox().serve(charge::handler());
+        let running = inbox
+            .retention(Retention::default().purge(EAGER()))
+            .start()
+            .await;
+        let bookmarks = "inbox_reports WHERE kind = 'purge' AND report LIKE '%until%'";
+        sandbox.until_count(1, bookmarks).await;
+
+        sandbox
+            .run("DELETE FROM inbox_messages WHERE message_id = 'needed-99'")
+            .await;
+        claims(pool, "restored", 1, "6000000").await;
+        sandbox.until_count(349, "inbox_processed_messages").await;
+        assert_eq!(
+            ids(pool, "inbox_processed_messages").await,
+            ids(pool, "inbox_messages").await
+        );
+
+        sandbox.run("DELETE FROM inbox_messages").await;
+        sandbox.until_count(0, "inbox_processed_messages").await;
+        sandbox.until_count(0, bookmarks).await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn without_a_purge_nothing_is_deleted() {
         let sandbox = Db::fresh(6).await;
         sandbox.run(Db::WATCH).await;
@@ -845,7 +885,7 @@ on_each_database!(
         }
 
         #[tokio::test]
-        async fn a_purge_that_fails_backs_off_and_other_work_continues() {
+        async fn a_purge_that_fails_backs_off_and_alerts_while_other_work_continues() {
             let (log, _guard) = EventLog::of_thread();
             let sandbox = Db::fresh(6).await;
             let text = unique("no_deletes");
@@ -880,7 +920,14 @@ on_each_database!(
             sandbox.until_acked().await;
             assert_eq!(sandbox.ledger_total().await, published);
             assert_eq!(sandbox.claims_total().await, published + 10);
+            until_raised(&running.monitor(), AlertKind::TaskFailing).await;
+            let alerts = running.monitor().health().alerts.text();
+            assert!(
+                alerts.contains("`purge` keeps failing") && alerts.contains(&text),
+                "{alerts}"
+            );
             sandbox.run(Db::ALLOW).await;
+            until_cleared(&running.monitor(), AlertKind::TaskFailing).await;
             eventually("the purge resumes", || async {
                 sandbox.claims_total().await == published
             })
@@ -936,12 +983,16 @@ async fn one_session_at_a_time_purges() {
     .await;
     claims(pool, "old", 5000, "3000000 - n").await;
     let mut running = Vec::new();
-    for _ in 0..3 {
+    for number in 0..3 {
         let inbox = sandbox
             .inbox_on(sandbox.another_pool(6).await)
             .serve(postgres::charge::handler())
             .retention(
-                Retention::default().purge(EAGER().rows(100).pause(Duration::from_millis(1))),
+                Retention::default().purge(
+                    with_own_turn(number)
+                        .rows(100)
+                        .pause(Duration::from_millis(1)),
+                ),
             );
         running.push(inbox.start().await);
     }
@@ -975,11 +1026,11 @@ async fn one_session_at_a_time_purges_on_mysql() {
     MySql::run(pool, dawdle).await;
     claims(pool, "old", 250, "3000000 - n").await;
     let mut running = Vec::new();
-    for _ in 0..3 {
+    for number in 0..3 {
         let inbox = sandbox
             .inbox_on(sandbox.another_pool(6).await)
             .serve(mysql::charge::handler())
-            .retention(Retention::default().purge(EAGER().rows(50)));
+            .retention(Retention::default().purge(with_own_turn(number).rows(50)));
         running.push(inbox.start().await);
     }
     let mut at_once = 0;
@@ -1061,12 +1112,13 @@ mod slow_plans {
                         assert!(!plan.contains(step), "{mode}: {step} in {plan}");
                     }
                     let is_generic =
-                        plan.contains("LIMIT") && plan.contains(&format!("({index} >= ($1"));
+                        plan.contains("LIMIT") && plan.contains(&format!("({index} >= ($3"));
                     assert_eq!(is_generic, mode == "force_generic_plan", "{mode}: {plan}");
                 }
             }
             if mode == "force_custom_plan" {
                 claims(&sandbox.pool, "older", 30_000, "3000000 - n").await;
+                attempt(&sandbox.pool, "old-3", 20 * DAY).await;
             }
         }
         let left = ids(&sandbox.pool, "inbox_processed_messages").await;

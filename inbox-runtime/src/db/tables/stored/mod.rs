@@ -26,7 +26,6 @@ mod rows;
 pub(in crate::db) mod rowwise;
 #[cfg(feature = "admin")]
 mod scan;
-#[cfg(feature = "admin")]
 mod stalled;
 mod subscriptions;
 mod unidentified;
@@ -50,6 +49,7 @@ pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;
 #[cfg(feature = "admin")]
 pub(crate) use scan::{RowKey, Scan};
+pub(crate) use stalled::Stalled;
 pub(crate) use subscriptions::Subscriptions;
 pub(in crate::db) use unidentified::IS_REPLAY_OF_LETTER;
 #[cfg(feature = "admin")]

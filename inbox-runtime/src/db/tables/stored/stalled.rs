@@ -1,6 +1,8 @@
 //! Finds messages that have waited for too long. Each query follows the index of due messages, and locks nothing.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
 
 use super::rows::StoredRows;
 use crate::db::driver::dialect::{Dialect, list};
@@ -12,6 +14,7 @@ use crate::db::values::status::MessageStatus::{Pending, Processing, Waiting};
 const SAMPLE: u32 = 1_000;
 
 /// The row id of one of a consumer's messages for each kind of long wait.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Stalled {
     pub(crate) consumer: String,
     /// No process has taken it.
@@ -28,13 +31,18 @@ pub(crate) struct Stalled {
     pub(crate) blocking_since: Option<SystemTime>,
 }
 
+impl Stalled {
+    /// How long a message may be due before it is overdue.
+    pub(crate) const MAX_LAG: Duration = Duration::from_mins(5);
+
+    /// How long a message may be delayed, or block its ordering key.
+    pub(crate) const MAX_DELAY: Duration = Duration::from_hours(1);
+}
+
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Checks every consumer that has pending messages, even if its record was deleted.
-    pub(crate) async fn stalled(
-        &mut self,
-        max_lag: Duration,
-        max_delay: Duration,
-    ) -> sqlx::Result<Vec<Stalled>> {
+    pub(in crate::db) async fn stalled(&mut self) -> sqlx::Result<Vec<Stalled>> {
+        let (max_lag, max_delay) = (Stalled::MAX_LAG, Stalled::MAX_DELAY);
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let ago = |time: Duration| Db::now_plus(&format!("(-{})", time.as_micros()));
         let pending = format!("FROM {table} WHERE status = {Pending} AND consumer_name");
@@ -65,7 +73,6 @@ impl<Db: Dialect> StoredRows<'_, Db> {
              (SELECT min(id) FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_id, \
              (SELECT min(id) FROM heads WHERE since IS NOT NULL) AS blocking_id, \
              (SELECT {earliest} FROM heads) AS blocking_since, \
-             (SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1) AS next_consumer, \
              (SELECT {earliest} FROM sampled WHERE since < {delay_ago} AND {is_unscheduled}) AS delayed_since",
             earliest = Db::epoch_microseconds("min(since)"),
             samples = samples.join(" UNION "),
@@ -73,21 +80,31 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             delay_ago = ago(max_delay),
             delay_ahead = Db::now_plus(&max_delay.as_micros().to_string()),
         );
-        let (mut all, mut next) = (Vec::new(), Some(String::new()));
-        while let Some(consumer) = next {
-            let query = Query::<Db>::new(select.clone()).id(&*consumer);
+        let next = format!("SELECT consumer_name {pending} > $1 ORDER BY consumer_name LIMIT 1");
+        let mut all = Vec::<Stalled>::new();
+        loop {
+            let last = all.last().map_or("", |it| &it.consumer);
+            let next = Query::<Db>::new(&*next).id(last).uncached();
+            let Some(found) = next.optional(self.conn).await? else {
+                return Ok(all);
+            };
+            let consumer = found.text(0)?;
+            let query = Query::<Db>::new(&*select).id(&*consumer);
             let row = query.uncached().one(self.conn).await?;
-            next = row.optional_text("next_consumer")?;
+            // A report cannot hold an earlier time.
+            let time = |column| {
+                row.optional_time(column)
+                    .map(|it| it.map(|it| it.max(UNIX_EPOCH)))
+            };
             all.push(Stalled {
                 consumer,
                 overdue: row.optional_integer("overdue_id")?,
                 is_advancing: row.optional_integer("recent_id")?.is_some(),
                 delayed: row.optional_integer("delayed_id")?,
-                delayed_since: row.optional_time("delayed_since")?,
+                delayed_since: time("delayed_since")?,
                 blocking: row.optional_integer("blocking_id")?,
-                blocking_since: row.optional_time("blocking_since")?,
+                blocking_since: time("blocking_since")?,
             });
         }
-        Ok(all)
     }
 }

@@ -34,7 +34,8 @@ where
             let (mut names, mut values) = (Vec::new(), Vec::new());
             for (index, column) in row.columns().iter().enumerate() {
                 let value = row.try_get_raw(index).unwrap();
-                if value.is_null() {
+                // MySQL generates `has_payload`.
+                if value.is_null() || column.name() == "has_payload" {
                     continue;
                 }
                 let type_name = value.type_info().name().to_owned();
