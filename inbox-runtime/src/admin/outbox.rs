@@ -182,6 +182,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
                     Box::pin(async move { session.outbox().redirect(ids, to).await })
                 });
                 redirected += writing.await?;
+                tokio::time::sleep(BATCH_PAUSE).await;
             }
             Ok(redirected)
         };
@@ -456,6 +457,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
                 Box::pin(async move { session.outbox().retry(ids).await })
             });
             retried += writing.await? as u64;
+            tokio::time::sleep(BATCH_PAUSE).await;
         }
         Ok(retried)
     }

@@ -18,6 +18,11 @@ impl<Db: Database> UncachedPool<Db> {
         self.0.connect_options()
     }
 
+    /// Returns `true` if a request for another connection would have to wait.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.0.num_idle() == 0 && self.0.size() >= self.0.options().get_max_connections()
+    }
+
     pub(super) fn with<'a, F: Future + Send + 'a>(
         &'a self,
         work: impl FnOnce(&'a Pool<Db>) -> F,

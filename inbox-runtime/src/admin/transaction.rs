@@ -119,14 +119,44 @@ impl<Db: InboxDatabase> Admin<Db> {
         subject: &'a str,
         transaction: Callback<'a, Db, Result<T, AdminError>>,
     ) -> BoxFuture<'a, Result<T, AdminError>> {
+        Box::pin(async move {
+            let mut kept = None;
+            let result = self.retry(&mut kept, subject, transaction).await;
+            self.release(kept).await;
+            result
+        })
+    }
+
+    /// Like [`with_session`](Self::with_session), but leaves the session in `kept` for the next transaction.
+    #[inline(never)] // See `precompiled`.
+    pub(super) fn with_kept_session<'a, T: Send + 'a>(
+        &'a self,
+        kept: &'a mut Option<Session<Db>>,
+        subject: &'a str,
+        transaction: impl for<'s> Fn(
+            &'s mut Session<Db>,
+            &'s &'a (),
+        ) -> BoxFuture<'s, Result<T, AdminError>>
+        + Send
+        + Sync
+        + 'a,
+    ) -> BoxFuture<'a, Result<T, AdminError>> {
+        self.retry(kept, subject, Arc::new(transaction))
+    }
+
+    fn retry<'k, 'a: 'k, T: Send + 'a>(
+        &'a self,
+        kept: &'k mut Option<Session<Db>>,
+        subject: &'a str,
+        transaction: Callback<'a, Db, Result<T, AdminError>>,
+    ) -> BoxFuture<'k, Result<T, AdminError>> {
         let retrying = self.pool.with(move |pool| async move {
             let started = Instant::now();
-            let mut kept = None;
             let mut tries = 0;
-            let result = loop {
-                let mut session = reuse_or_open(&mut kept, pool, &self.session_config).await?;
+            loop {
+                let mut session = reuse_or_open(kept, pool, &self.session_config).await?;
                 let result = transaction(&mut session, &&()).await;
-                kept = rolled_back(session).await;
+                *kept = rolled_back(session).await;
                 let source = match result {
                     Err(AdminError::Database(error))
                         if Db::classify(&error) == ErrorClass::Transient =>
@@ -134,20 +164,28 @@ impl<Db: InboxDatabase> Admin<Db> {
                         Some(error)
                     }
                     Err(AdminError::Busy { source, .. }) => source,
-                    result => break result,
+                    result => return result,
                 };
                 tries += 1;
                 // When a claim is withdrawn, InnoDB fails all but one of its waiters with a deadlock. Waiting in line
                 // can therefore take any number of tries, and gets as much time as waiting for a lock.
                 if tries >= MIN_TRIES && started.elapsed() >= CLAIM_TIMEOUT {
-                    break Err(AdminError::busy(subject, source));
+                    return Err(AdminError::busy(subject, source));
                 }
                 sleep(backoff::conflict(tries)).await;
-            };
-            release(kept).await;
-            result
+            }
         });
         retrying.boxed()
+    }
+
+    /// Returns a session's connection to the pool.
+    pub(super) async fn release(&self, session: Option<Session<Db>>) {
+        if let Some(session) = session {
+            let _ = self
+                .pool
+                .with(|_| timeout(STATEMENT_LIMIT, session.release()))
+                .await;
+        }
     }
 
     pub(super) async fn begin(&self, session: &mut Session<Db>) -> sqlx::Result<()> {
@@ -191,11 +229,4 @@ async fn reuse_or_open<Db: InboxDatabase>(
 async fn rolled_back<Db: InboxDatabase>(mut session: Session<Db>) -> Option<Session<Db>> {
     let result = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
     result.is_ok().then_some(session)
-}
-
-/// Returns a session's connection to the pool.
-async fn release<Db: InboxDatabase>(session: Option<Session<Db>>) {
-    if let Some(session) = session {
-        let _ = timeout(STATEMENT_LIMIT, session.release()).await;
-    }
 }

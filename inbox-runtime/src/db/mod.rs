@@ -96,7 +96,7 @@ pub(crate) use tables::stored::{
     StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
 #[cfg(feature = "admin")]
-pub(crate) use tables::stored::{RowKey, Scan};
+pub(crate) use tables::stored::{Requeued, RowKey, Scan};
 #[cfg(feature = "admin")]
 pub use tables::stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
 pub use values::content::Content;

@@ -1,4 +1,7 @@
-//! The transactions that replay and discard one dead letter.
+//! The transactions that replay and discard dead letters.
+//!
+//! A transaction changes one dead letter, or a [group](can_join) of them. Each gets the same checks either way. A group
+//! changes all of its dead letters or none, and only a single one gets a meaningful result if it is not changed.
 
 use inbox_core::Envelope;
 
@@ -9,7 +12,7 @@ use crate::admin::transaction::commit;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{
     Claim, ClaimKey, ClaimOutcome, Claims, ConsumerRow, DeadLetterEntry, DeadLetterReason,
-    ExistingClaim, InboxDatabase, Session,
+    ExistingClaim, InboxDatabase, Requeued, Session,
 };
 
 /// Whether a replay runs a message that was or may have been processed.
@@ -34,6 +37,14 @@ impl Record {
             Self::Forget => "forget",
         }
     }
+
+    /// A discarded dead letter can only be forgotten.
+    const fn check_exists(self, entry: &DeadLetterEntry) -> Result<(), AdminError> {
+        match (self, entry.discarded_at) {
+            (Self::Keep, Some(_)) => Err(AdminError::DeadLetterNotFound { id: entry.id.0 }),
+            _ => Ok(()),
+        }
+    }
 }
 
 impl<Db: InboxDatabase> DeadLetters<Db> {
@@ -45,7 +56,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ) -> Result<ReplayOutcome, AdminError> {
         self.admin
             .with_session(&subject(id), |session, _| {
-                Box::pin(self.try_replay(session, id, by, force))
+                Box::pin(self.find_and_replay(session, id, by, force))
             })
             .await
     }
@@ -59,14 +70,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ) -> Result<(), AdminError> {
         self.admin
             .with_session(&subject(id), |session, _| {
-                Box::pin(self.try_discard(session, id, by, was_open, record))
+                Box::pin(self.find_and_discard(session, id, by, was_open, record))
             })
             .await
     }
 
-    /// Holds the message's claim until just before the commit. This keeps other copies from running in the meantime,
-    /// and only the claim can tell whether the message was processed.
-    async fn try_replay(
+    pub(super) async fn find_and_replay(
         &self,
         session: &mut Session<Db>,
         id: i64,
@@ -74,59 +83,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
         let entry = self.find(session, id).await?;
-        check_force(&entry, force)?;
-        let key = match force {
-            Force::No => ClaimKey::of_dead_letter(&entry),
-            Force::Yes => ClaimKey::of_forced_replay(&entry),
-        };
-        match key {
-            Some(key) => {
-                let rerun = rerun_name(&entry, force);
-                if !self.claim(session, id, key, rerun.as_deref()).await? {
-                    return Ok(ReplayOutcome::Duplicate);
-                }
-            }
-            None => self.admin.begin(session).await?,
-        }
-        if let Some(key) = key {
-            if let Some(other) = session.dead_letters().other_blocking(key, id).await? {
-                return Err(AdminError::Conflict { id, other });
-            }
-            session.dead_letters().reset_attempts(key).await?;
-            session.dead_letters().supersede_discarded(key).await?;
-        }
-        let locked = session.dead_letters().lock(id).await?;
-        let locked = locked.ok_or(AdminError::DeadLetterNotFound { id })?;
-        check_force(&locked, force)?;
-        let risk = match force {
-            Force::No => risk_of_repeating(session, &locked).await?,
-            Force::Yes => None,
-        };
-        let rerun = match (key, rerun_name(&locked, force)) {
-            (Some(key), Some(name)) if was_processed(session, &locked, key).await? => {
-                Some((key, name))
-            }
-            _ => None,
-        };
-        if !session.messages().queue_dead_letter(&locked, key).await? {
-            return Ok(ReplayOutcome::AlreadyQueued);
-        }
-        if let Some(explanation) = risk {
-            return Err(needs_force(&locked, explanation));
-        }
-        session.dead_letters().mark_replayed(id, by).await?;
-        if let Some((key, name)) = rerun {
-            session.messages().set_rerun(id, key, &name).await?;
-        }
-        if let Some(key) = key {
-            session.withdraw_claim(key).await?;
-        }
-        commit(session, &subject(id)).await?;
-        log(&entry, by, "a dead letter was queued for replay");
-        Ok(ReplayOutcome::Queued)
+        self.try_replay(session, &[entry], by, force).await
     }
 
-    async fn try_discard(
+    pub(super) async fn find_and_discard(
         &self,
         session: &mut Session<Db>,
         id: i64,
@@ -135,59 +95,112 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         record: Record,
     ) -> Result<(), AdminError> {
         let entry = self.find(session, id).await?;
-        let exists =
-            |entry: &DeadLetterEntry| record == Record::Forget || entry.discarded_at.is_none();
-        if !exists(&entry) {
-            return Err(AdminError::DeadLetterNotFound { id });
-        }
+        record.check_exists(&entry)?;
         if was_open.is_some_and(|was_open| was_open != entry.is_open()) {
             return Err(AdminError::Changed { id });
         }
-        // After a replay, the attempt count belongs to the replayed message.
-        let key = ClaimKey::of_dead_letter(&entry).filter(|_| entry.is_open());
-        // The claim keeps other processes from parking or dead-lettering a message with this id.
-        let is_claimed = match key {
-            Some(key) => self.claim(session, id, key, None).await?,
-            None => false,
+        self.try_discard(session, &[entry], by, record).await
+    }
+
+    /// Holds the messages' claims until just before the commit. This keeps other copies from running in the meantime,
+    /// and only the claim can tell whether a message was processed.
+    pub(super) async fn try_replay(
+        &self,
+        session: &mut Session<Db>,
+        entries: &[DeadLetterEntry],
+        by: &str,
+        force: Force,
+    ) -> Result<ReplayOutcome, AdminError> {
+        let key_of = |entry| match force {
+            Force::No => ClaimKey::of_dead_letter(entry),
+            Force::Yes => ClaimKey::of_forced_replay(entry),
         };
+        entries
+            .iter()
+            .try_for_each(|entry| check_force(entry, force))?;
+        let keys = Vec::from_iter(entries.iter().filter_map(key_of));
+        let rerun = entries.first().and_then(|entry| rerun_name(entry, force));
+        if keys.is_empty() {
+            self.admin.begin(session).await?;
+        } else if !self.claim(session, entries, keys, rerun.as_deref()).await? {
+            return Ok(ReplayOutcome::Duplicate);
+        }
+        // All dead letters are locked before the first message is queued, which takes the order lock.
+        let mut all_locked = Vec::new();
+        for entry in entries {
+            let id = entry.id.0;
+            if let Some(key) = key_of(entry) {
+                if let Some(other) = session.dead_letters().other_blocking(key, id).await? {
+                    return Err(AdminError::Conflict { id, other });
+                }
+                session.dead_letters().reset_attempts(key).await?;
+                session.dead_letters().supersede_discarded(key).await?;
+            }
+            let locked = lock(session, entry, entries).await?;
+            check_force(&locked, force)?;
+            all_locked.push((locked, key_of(entry)));
+        }
+        for (locked, key) in all_locked {
+            if !queue(session, &locked, key, by, force).await? {
+                return Ok(ReplayOutcome::AlreadyQueued);
+            }
+        }
+        commit(session, &subject_of(entries)).await?;
+        log(entries, by, "a dead letter was queued for replay");
+        Ok(ReplayOutcome::Queued)
+    }
+
+    pub(super) async fn try_discard(
+        &self,
+        session: &mut Session<Db>,
+        entries: &[DeadLetterEntry],
+        by: &str,
+        record: Record,
+    ) -> Result<(), AdminError> {
+        // After a replay, the attempt count belongs to the replayed message.
+        let key_of =
+            |entry| ClaimKey::of_dead_letter(entry).filter(|_| DeadLetterEntry::is_open(entry));
+        let keys = Vec::from_iter(entries.iter().filter_map(key_of));
+        // The claim keeps other processes from parking or dead-lettering a message with this id.
+        let is_claimed =
+            !keys.is_empty() && self.claim(session, entries, keys.clone(), None).await?;
         if !is_claimed {
             self.admin.begin(session).await?;
         }
-        // Another open dead letter with this id still needs the attempt count to block its message.
-        if let Some(key) = key
-            && session
-                .dead_letters()
-                .other_blocking(key, id)
-                .await?
-                .is_none()
-        {
-            session.dead_letters().reset_attempts(key).await?;
+        for entry in entries {
+            let id = entry.id.0;
+            // Another open dead letter with this id still needs the attempt count to block its message.
+            if let Some(key) = key_of(entry)
+                && session
+                    .dead_letters()
+                    .other_blocking(key, id)
+                    .await?
+                    .is_none()
+            {
+                session.dead_letters().reset_attempts(key).await?;
+            }
+            // A failed replay may have reopened the dead letter, which is then the only copy of the message.
+            let locked = lock(session, entry, entries).await?;
+            record.check_exists(&locked)?;
+            if locked.is_open() != entry.is_open() {
+                return Err(AdminError::Changed { id });
+            }
+            if record == Record::Keep {
+                session.dead_letters().discard(id).await?;
+            } else if !session.dead_letters().remove(id).await? {
+                return Err(AdminError::DeadLetterNotFound { id });
+            } else if let Some(key) = ClaimKey::of_dead_letter(entry) {
+                session.dead_letters().forget_discarded(key).await?;
+            }
         }
-        // A failed replay may have reopened the dead letter, which is then the only copy of the message.
-        let locked = session.dead_letters().lock(id).await?;
-        if locked
-            .filter(exists)
-            .ok_or(AdminError::DeadLetterNotFound { id })?
-            .is_open()
-            != entry.is_open()
-        {
-            return Err(AdminError::Changed { id });
-        }
-        if record == Record::Keep {
-            session.dead_letters().discard(id).await?;
-        } else if !session.dead_letters().remove(id).await? {
-            return Err(AdminError::DeadLetterNotFound { id });
-        } else if let Some(key) = ClaimKey::of_dead_letter(&entry) {
-            session.dead_letters().forget_discarded(key).await?;
-        }
-        if let Some(key) = key {
+        for key in keys {
             session.messages().remove_dead(key).await?;
+            if is_claimed {
+                session.withdraw_claim(key).await?;
+            }
         }
-        if let Some(key) = key.filter(|_| is_claimed) {
-            session.withdraw_claim(key).await?;
-        }
-        commit(session, &subject(id)).await?;
-        log(&entry, by, "a dead letter was discarded");
+        commit(session, &subject_of(entries)).await?;
+        log(entries, by, "a dead letter was discarded");
         Ok(())
     }
 
@@ -208,39 +221,111 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         entry.ok_or(AdminError::DeadLetterNotFound { id })
     }
 
-    /// Begins a transaction by claiming the message. Returns `false`, with no transaction open, for a duplicate.
+    /// Begins a transaction by claiming the messages. Returns `false`, with no transaction open, for a single
+    /// duplicate.
     async fn claim(
         &self,
         session: &mut Session<Db>,
-        id: i64,
-        key: ClaimKey<'_>,
+        entries: &[DeadLetterEntry],
+        mut keys: Vec<ClaimKey<'_>>,
         rerun: Option<&str>,
     ) -> Result<bool, AdminError> {
-        // The claim is never committed, so its content does not matter.
+        // The claims are never committed, so their content does not matter.
         let empty = Envelope::default();
+        keys.sort_unstable_by_key(|key| key.message_id.encoded());
+        let claim = |key| Claim::new(key, &empty).for_rerun(rerun);
         let claims = Claims {
             begin: &self.admin.begin,
-            claims: &[Claim::new(key, &empty).for_rerun(rerun)],
+            claims: &Vec::from_iter(keys.iter().copied().map(claim)),
             fails_on_lock: false,
         };
         let limit = CLAIM_TIMEOUT + STATEMENT_LIMIT;
         let results = with_timeout(limit, "the claim", session.claim(&claims)).await?;
-        if matches!(results.as_slice(), [ClaimOutcome::Won { .. }]) {
+        let won = results
+            .iter()
+            .filter(|it| matches!(it, ClaimOutcome::Won { .. }));
+        if won.count() == keys.len() {
             return Ok(true);
         }
-        let keys = [key];
-        let (existing, _) = with_timeout(
-            STATEMENT_LIMIT,
-            "reading the claim",
-            session.skip(&keys, None),
-        )
-        .await?;
-        match existing.as_slice() {
-            [ExistingClaim::Claim { .. }] => Ok(false),
-            // A purge removed the claim in between, or a trigger suppresses claims.
-            _ => Err(AdminError::busy(&subject(id), None)),
+        // Confirming a duplicate commits, which must never happen to the other claims of a group.
+        if keys.len() == 1 {
+            let confirming = with_timeout(
+                STATEMENT_LIMIT,
+                "reading the claim",
+                session.skip(&keys, None),
+            );
+            if matches!(confirming.await?.0[..], [ExistingClaim::Claim { .. }]) {
+                return Ok(false);
+            }
         }
+        // For a single message, a purge removed the claim in between, or a trigger suppresses claims.
+        Err(AdminError::busy(&subject_of(entries), None))
     }
+}
+
+/// Returns `true` if `entry` can share a transaction with `group`, which is not empty.
+///
+/// Claims that are made together need the same consumer and table, and distinct ids. A rerun's claim is made alone.
+pub(super) fn can_join(group: &[DeadLetterEntry], entry: &DeadLetterEntry) -> bool {
+    let kind = |it: &DeadLetterEntry| {
+        let has_keys =
+            [ClaimKey::of_dead_letter(it), ClaimKey::of_forced_replay(it)].map(|key| key.is_some());
+        (has_keys, it.is_open(), it.created_at.is_some())
+    };
+    let id = |it| ClaimKey::of_dead_letter(it).map(|key| key.message_id);
+    entry.rerun.is_none()
+        && group.iter().all(|other| {
+            other.rerun.is_none()
+                && other.consumer == entry.consumer
+                && kind(other) == kind(entry)
+                && (id(entry).is_none() || id(other) != id(entry))
+        })
+}
+
+/// Locks one of `entries`. A group was formed from a list, so it fails if the dead letter has changed since.
+async fn lock<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    entry: &DeadLetterEntry,
+    entries: &[DeadLetterEntry],
+) -> Result<DeadLetterEntry, AdminError> {
+    let id = entry.id.0;
+    match session.dead_letters().lock(id).await? {
+        None => Err(AdminError::DeadLetterNotFound { id }),
+        Some(locked) if entries.len() > 1 && locked != *entry => Err(AdminError::Changed { id }),
+        Some(locked) => Ok(locked),
+    }
+}
+
+/// Queues the message of a locked dead letter, and withdraws its claim. Returns `false` if it was already queued.
+async fn queue<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    entry: &DeadLetterEntry,
+    key: Option<ClaimKey<'_>>,
+    by: &str,
+    force: Force,
+) -> Result<bool, AdminError> {
+    let was_done = match session.messages().queue_dead_letter(entry, key).await? {
+        Requeued::AlreadyQueued => return Ok(false),
+        requeued => requeued == Requeued::WasDone,
+    };
+    if force == Force::No
+        && let Some(explanation) = risk_of_repeating(session, entry, was_done).await?
+    {
+        return Err(needs_force(entry, explanation));
+    }
+    session.dead_letters().mark_replayed(entry.id.0, by).await?;
+    if let Some(key) = key {
+        // Any of these shows that the message was processed. Its claim may have been purged.
+        let was_processed = session.holds_committed_claim()
+            || entry.rerun.is_some()
+            || !entry.is_open()
+            || was_done;
+        if let Some(name) = rerun_name(entry, force).filter(|_| was_processed) {
+            session.messages().set_rerun(entry.id.0, key, &name).await?;
+        }
+        session.withdraw_claim(key).await?;
+    }
+    Ok(true)
 }
 
 /// Names the rerun that a replay continues or starts if its message was processed. Returns `None` if such a message
@@ -255,18 +340,6 @@ fn rerun_name(entry: &DeadLetterEntry, force: Force) -> Option<String> {
     };
     let new = (force == Force::Yes).then(|| format!("dead-letter:{}:{}", entry.id, entry.replays));
     unfinished.or(new)
-}
-
-/// Returns `true` if any record shows that the message was processed. Its claim may have been purged.
-async fn was_processed<Db: InboxDatabase>(
-    session: &mut Session<Db>,
-    entry: &DeadLetterEntry,
-    key: ClaimKey<'_>,
-) -> sqlx::Result<bool> {
-    Ok(session.holds_committed_claim()
-        || entry.rerun.is_some()
-        || !entry.is_open()
-        || session.messages().is_done(key).await?)
 }
 
 /// Rejects a normal replay of a dead letter whose message has a claim, and any replay of one without a payload.
@@ -293,6 +366,7 @@ fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> 
 async fn risk_of_repeating<Db: InboxDatabase>(
     session: &mut Session<Db>,
     entry: &DeadLetterEntry,
+    was_done: bool,
 ) -> sqlx::Result<Option<&'static str>> {
     if !entry.is_open() {
         return Ok(Some("it was already replayed, and may have been processed"));
@@ -302,9 +376,8 @@ async fn risk_of_repeating<Db: InboxDatabase>(
             "it arrived after the retention, so a copy may have been processed and forgotten",
         ));
     }
-    if let Some(key) = ClaimKey::of_dead_letter(entry) {
-        let is_done = session.messages().is_done(key).await?;
-        return Ok(is_done.then_some("a stored message with the same id was processed"));
+    if ClaimKey::of_dead_letter(entry).is_some() {
+        return Ok(was_done.then_some("a stored message with the same id was processed"));
     }
     let now = Db::now(session.tx()).await?;
     let age = now
@@ -351,18 +424,27 @@ fn needs_force(entry: &DeadLetterEntry, explanation: &'static str) -> AdminError
     }
 }
 
-fn subject(id: i64) -> String {
+pub(super) fn subject(id: i64) -> String {
     format!("dead letter {id}")
 }
 
-fn log(entry: &DeadLetterEntry, by: &str, event: &'static str) {
-    tracing::info!(
-        dead_letter = entry.id.0,
-        consumer = entry.consumer,
-        message_id = entry.message_id,
-        tenant = entry.tenant,
-        reason = entry.reason.as_str(),
-        by,
-        "{event}"
-    );
+fn subject_of(entries: &[DeadLetterEntry]) -> String {
+    match entries {
+        [first, .., last] => format!("a group of dead letters from {} to {}", first.id, last.id),
+        _ => subject(entries.first().map_or(0, |it| it.id.0)),
+    }
+}
+
+fn log(entries: &[DeadLetterEntry], by: &str, event: &'static str) {
+    for entry in entries {
+        tracing::info!(
+            dead_letter = entry.id.0,
+            consumer = entry.consumer,
+            message_id = entry.message_id,
+            tenant = entry.tenant,
+            reason = entry.reason.as_str(),
+            by,
+            "{event}"
+        );
+    }
 }

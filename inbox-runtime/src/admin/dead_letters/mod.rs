@@ -1,14 +1,16 @@
 //! The public methods for dead letters. Their transactions are in `change.rs`.
 
+mod bulk;
 mod change;
 mod handle;
 
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
 use crate::db::{
-    ClaimKey, DeadLetterCause, DeadLetterEntry, DeadLetterId, DeadLetterReason, DeadLetterRows,
-    InboxDatabase, StatisticsRows, StoredDeadLetter,
+    ClaimKey, DeadLetterCause, DeadLetterEntry, DeadLetterId, DeadLetterRows, InboxDatabase,
+    StatisticsRows, StoredDeadLetter,
 };
+use bulk::Change;
 pub(super) use change::Force;
 use change::Record;
 pub use handle::{DeadLetters, ReplayOutcome};
@@ -215,7 +217,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// - The dead letter was already replayed, or a stored copy was processed, and no claim is found.
     /// - The dead letter has no consumer or no valid id, so the purge could not keep the claim of a processed copy, and
     ///   claims may have expired since it failed.
-    /// - The message is [late](DeadLetterReason::Late).
+    /// - The message is [late](super::DeadLetterReason::Late).
     ///
     /// Returns [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns
     /// an error if the dead letter does not exist or a statement fails.
@@ -317,10 +319,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             .await
     }
 
-    /// [Replays](Self::replay) all matching dead letters, oldest first.
+    /// [Replays](Self::replay) all matching dead letters, each consumer's oldest first.
     ///
-    /// Each dead letter gets its own transaction, after which `progress` is called. Dead letters that are created
-    /// during the call are not included, and [late](DeadLetterReason::Late) ones are skipped.
+    /// Each dead letter gets the checks of `replay`, and `progress` is called for each. Up to 100 share a transaction
+    /// on one connection, and pauses leave a third of the time to deliveries. Dead letters that are created during the
+    /// call are not included, and [late](super::DeadLetterReason::Late) ones are skipped.
     ///
     /// # Errors
     ///
@@ -394,27 +397,20 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
-        let replay = |entry: DeadLetterEntry| async move {
-            let may_force = entry.is_open() && ClaimKey::of_forced_replay(&entry).is_none();
-            let force = if may_force { force } else { Force::No };
-            Ok(entry.reason != DeadLetterReason::Late
-                && self.replay_one(entry.id.0, by, force).await? == ReplayOutcome::Queued)
-        };
         let action = match force {
             Force::No => format!("replay dead letters ({filter})"),
             Force::Yes => format!("force-replay dead letters ({filter})"),
         };
-        let work = self.for_each(filter, progress, replay);
+        let work = self.change_all(filter, Change::Replay(force), by, progress);
         self.admin
             .audited(by, action, work, ToString::to_string)
             .await
     }
 
-    /// [Discards](Self::discard) all matching dead letters, oldest first.
+    /// [Discards](Self::discard) all matching dead letters, each consumer's oldest first.
     ///
-    /// Each dead letter gets its own transaction, after which `progress` is called. Dead letters that are created
-    /// during the call are not included. If a dead letter is replayed or its message fails again during the call, the
-    /// dead letter is kept and reported as [`AdminError::Changed`].
+    /// This proceeds like [`replay_all`](Self::replay_all). If a dead letter is replayed or its message fails again
+    /// during the call, the dead letter is kept and reported as [`AdminError::Changed`].
     ///
     /// # Errors
     ///
@@ -469,61 +465,10 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
-        let discard = |entry: DeadLetterEntry| async move {
-            match self
-                .discard_one(entry.id.0, by, Some(entry.is_open()), record)
-                .await
-            {
-                // Forgetting a message deletes all of its records at once.
-                Err(AdminError::DeadLetterNotFound { .. }) if entry.discarded_at.is_some() => {
-                    Ok(false)
-                }
-                result => result.map(|()| true),
-            }
-        };
         let action = format!("{} dead letters ({filter})", record.verb());
-        let work = self.for_each(filter, progress, discard);
+        let work = self.change_all(filter, Change::Discard(record), by, progress);
         self.admin
             .audited(by, action, work, ToString::to_string)
             .await
-    }
-
-    /// Calls `change` with the id of each matching dead letter, and whether it was open when it was listed.
-    ///
-    /// `change` returns whether it changed anything.
-    async fn for_each<F: Future<Output = Result<bool, AdminError>>>(
-        &self,
-        filter: &Filter,
-        progress: &mut (dyn FnMut(Progress) + Send),
-        change: impl Fn(DeadLetterEntry) -> F,
-    ) -> Result<BulkReport, AdminError> {
-        let (mut report, mut done) = (BulkReport::default(), 0);
-        let Some(newest) = self.list(&filter.clone().limit(1)).await?.entries.pop() else {
-            return Ok(report);
-        };
-        let total = self.count(filter).await?;
-        let mut next = Some(filter.clone().oldest_first());
-        while let Some(filter) = next {
-            let page = self.list(&filter).await?;
-            next = page
-                .next
-                .filter(|id| *id < newest.id.0)
-                .map(|id| filter.after(id));
-            for entry in page.entries {
-                if entry.id > newest.id {
-                    break;
-                }
-                let id = entry.id;
-                match change(entry).await {
-                    Ok(true) => report.changed += 1,
-                    Ok(false) => report.skipped += 1,
-                    Err(error) if error.concerns_one_entry() => report.errors.push((id, error)),
-                    Err(error) => return Err(error),
-                }
-                done += 1;
-                progress(Progress { done, total });
-            }
-        }
-        Ok(report)
     }
 }

@@ -3,7 +3,7 @@
 mod replay;
 
 use super::dead_letters::Force;
-use super::transaction::commit;
+use super::transaction::{BATCH_PAUSE, commit};
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
 use crate::db::{
@@ -201,6 +201,7 @@ impl<Db: InboxDatabase> Messages<Db> {
                 let (changed, last) = writing.await?;
                 (next, done) = (last, done + changed as u64);
                 progress(Progress { done, total });
+                tokio::time::sleep(BATCH_PAUSE).await;
             }
             Ok(done)
         };
@@ -253,6 +254,7 @@ impl<Db: InboxDatabase> Messages<Db> {
                 report.moved += batch.moved;
                 report.left.extend(batch.left);
                 next = last;
+                tokio::time::sleep(BATCH_PAUSE).await;
             }
             Ok(report)
         };

@@ -927,6 +927,91 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_bulk_action_shares_transactions_and_still_checks_each_dead_letter() {
+        let sandbox = Db::fresh(8).await;
+        let keeper = Keeper::new(&sandbox).await;
+        let mut all = Vec::new();
+        for number in 0..160 {
+            all.push(
+                keeper
+                    .keep(DeadLetterReason::Rejected, &order(&format!("m-{number}")))
+                    .await,
+            );
+        }
+        // Each of these is in the middle of a group: a duplicate, a conflict, and a stored copy that was processed.
+        process(&sandbox, "m-20").await;
+        let copy = Envelope::new("other").id("m-50");
+        let other = keeper.keep(DeadLetterReason::Blocked, &copy).await;
+        let done = "INSERT INTO inbox_messages (message_id, consumer_name, source, headers, payload, status)
+            VALUES ('m-90', 'billing', 'orders', '{}', '', 'done')";
+        sandbox.run(done).await;
+
+        let checkouts = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&checkouts);
+        let options = sandbox.pool.options().clone().after_release(move |_, _| {
+            counter.fetch_add(1, Ordering::SeqCst);
+            Box::pin(async { Ok(true) })
+        });
+        let pool = options.connect_lazy_with(Clone::clone(&*sandbox.pool.connect_options()));
+        let letters = Admin::open(pool, &Tables::default())
+            .await
+            .unwrap()
+            .dead_letters();
+        let billing = Filter::new().consumer("billing");
+
+        let interrupt = tokio::sync::Notify::new();
+        tokio::select! {
+            biased;
+            () = interrupt.notified() => {}
+            _ = letters.replay_all(&billing, "ada", |it| if it.done == 10 { interrupt.notify_one() }) => unreachable!(),
+        }
+        let queued = sandbox
+            .count("inbox_messages WHERE status = 'pending'")
+            .await as u64;
+        assert!((10..20).contains(&queued), "{queued}");
+
+        checkouts.store(0, Ordering::SeqCst);
+        let report = letters.replay_all(&billing, "ada", |_| {}).await.unwrap();
+        assert!(
+            checkouts.load(Ordering::SeqCst) < 10,
+            "{checkouts:?} connections were used"
+        );
+        assert_eq!((queued + report.changed, report.skipped), (157, 1));
+        let failed = Vec::from_iter(report.errors.iter().map(|(id, _)| i64::from(*id)));
+        assert_eq!(failed, [all[50], all[90], other], "{report:?}");
+        assert_eq!(
+            sandbox.claims_total().await,
+            1,
+            "a claim of the replay was committed"
+        );
+
+        let running = sandbox.inbox().serve(charge::handler()).start().await;
+        sandbox.until_count(1, "inbox_messages").await;
+        running.stop().await;
+        assert_eq!(
+            sandbox
+                .count("(SELECT DISTINCT msg_id FROM ledger) AS ids")
+                .await,
+            157
+        );
+        assert_eq!(sandbox.ledger_total().await, 157);
+
+        let report = letters
+            .discard_all(&billing.state(DeadLetterState::All), "ada", |_| {})
+            .await
+            .unwrap();
+        assert_eq!(report.to_string(), "161 changed, 0 skipped, 0 failed");
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
+        assert_eq!(
+            (
+                sandbox.claims_total().await,
+                sandbox.count("inbox_attempts").await
+            ),
+            (158, 0)
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn missing_and_older_tables_are_rejected_by_name() {
         let sandbox = Db::fresh(5).await;
         let names = Tables::default().processed("claims");

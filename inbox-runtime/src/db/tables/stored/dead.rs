@@ -53,6 +53,17 @@ impl BlockedKey {
     pub const MAX_WAITING: u64 = 10_000;
 }
 
+/// The result of queueing a dead letter's message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Requeued {
+    /// The message had no row, or a dead one.
+    New,
+    /// The message's row showed that it was processed.
+    WasDone,
+    /// The message already has an unfinished row, so nothing has changed.
+    AlreadyQueued,
+}
+
 struct Locked {
     id: i64,
     status: MessageStatus,
@@ -107,23 +118,26 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(is_skipped)
     }
 
-    /// Copies a dead letter's message into this table, due now. Returns `false` if it already has an unfinished row.
+    /// Copies a dead letter's message into this table, due now.
     pub(crate) async fn queue_dead_letter(
         &mut self,
         entry: &DeadLetterEntry,
         key: Option<ClaimKey<'_>>,
-    ) -> sqlx::Result<bool> {
+    ) -> sqlx::Result<Requeued> {
         let Some(key) = key else {
-            return self.queue_unidentified(entry).await;
+            return Ok(match self.queue_unidentified(entry).await? {
+                true => Requeued::New,
+                false => Requeued::AlreadyQueued,
+            });
         };
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
-        let dequeued = match self.lock_row(key).await? {
-            None => None,
-            Some(row) if matches!(row.status, Done | Dead | Stopped) => {
-                row.ordering_key.map(|key| (row.id, key))
-            }
-            Some(_) => return Ok(false),
+        let row = self.lock_row(key).await?;
+        let requeued = match row.as_ref().map(|row| row.status) {
+            None | Some(Dead | Stopped) => Requeued::New,
+            Some(Done) => Requeued::WasDone,
+            Some(_) => return Ok(Requeued::AlreadyQueued),
         };
+        let dequeued = row.and_then(|row| Some((row.id, row.ordering_key?)));
         let letter = DeadLetterRows::<Db>::new(self.conn, self.statements).read(entry.id.0);
         let letter = letter.await?.ok_or(sqlx::Error::RowNotFound)?;
         let park = key
@@ -146,13 +160,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 .await?;
             self.reorder(key.consumer, &[&ordering_key]).await?;
         }
-        Ok(is_queued)
-    }
-
-    /// Locks a message's row, and returns `true` if it shows that the message was processed.
-    pub(crate) async fn is_done(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
-        let row = self.lock_row(key).await?;
-        Ok(row.is_some_and(|row| row.status == Done))
+        Ok(if is_queued {
+            requeued
+        } else {
+            Requeued::AlreadyQueued
+        })
     }
 
     /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key. The row of a rerun

@@ -34,6 +34,8 @@ mod waiting;
 
 #[cfg(feature = "admin")]
 pub use dead::BlockedKey;
+#[cfg(feature = "admin")]
+pub(crate) use dead::Requeued;
 pub(crate) use kind::RowKind;
 pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
