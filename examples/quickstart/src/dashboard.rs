@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
-use inbox_console::Dashboard;
+use inbox_console::{Access, Dashboard};
 use inbox_runtime::admin::Admin;
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::schema::Tables;
@@ -34,8 +34,9 @@ Version 2 is deployed. It accepts the refunds that version 1 rejected. You are o
 
 pub(crate) async fn show(pool: SqlitePool, file: &Path, screen: &Screen) -> Result<(), BoxError> {
     sqlx::raw_sql(shop::SCHEMA).execute(&pool).await?;
-    let dashboard = Dashboard::new(Admin::open(pool.clone(), &Tables::default()).await?)
-        .allow_changes(|_| Some("you".to_owned()));
+    let admin = Admin::open(pool.clone(), &Tables::default()).await?;
+    // It listens only on localhost.
+    let dashboard = Dashboard::new(admin, |_| Access::Change("you".to_owned()));
     let listener = match TcpListener::bind((Ipv4Addr::LOCALHOST, 7878)).await {
         Ok(listener) => listener,
         Err(_) => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?,

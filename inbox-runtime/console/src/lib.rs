@@ -13,13 +13,18 @@
 //!
 //! # The dashboard
 //!
-//! [`Dashboard`] is an axum 0.8 router. It shows payloads and has no login, so **put it behind your own
-//! authentication**.
+//! [`Dashboard`] is an axum 0.8 router. It shows payloads, so your application decides the [`Access`] of each request.
 //!
 //! ```
+//! # use inbox_console::{Access, Dashboard};
 //! # use inbox_runtime::{Inbox, InboxDatabase};
+//! # #[derive(Clone)]
+//! # struct User(String);
 //! # fn example<Db: InboxDatabase>(inbox: &Inbox<Db>) -> axum::Router {
-//! let dashboard = inbox_console::Dashboard::new(inbox.admin());
+//! let dashboard = Dashboard::new(inbox.admin(), |request| match request.extensions.get() {
+//!     Some(User(name)) => Access::Change(name.clone()),
+//!     None => Access::Denied,
+//! });
 //! axum::Router::new().nest("/admin/inbox", dashboard.router())
 //! # }
 //! ```
@@ -55,4 +60,4 @@ mod scope;
 mod table;
 mod tables;
 
-pub use dashboard::Dashboard;
+pub use dashboard::{Access, Dashboard};

@@ -471,8 +471,34 @@ pub(super) fn header_list(envelope: &Envelope) -> Vec<Header<'_>> {
 pub(super) fn headers(envelope: &Envelope) -> Table {
     let rows = header_list(envelope)
         .into_iter()
-        .map(|Header { name, value }| [("name", Cell::text(name)), ("value", Cell::text(value))]);
+        .map(|Header { name, value }| {
+            let shown = if is_credential(name) {
+                "(hidden)"
+            } else {
+                &value
+            };
+            [("name", Cell::text(name)), ("value", Cell::text(shown))]
+        });
     Table::new("Headers", "No headers.", rows)
+}
+
+/// Returns `true` if the name of a header suggests a secret. Pages and terminals are shared, but JSON has every value.
+fn is_credential(name: &str) -> bool {
+    const PARTS: [&str; 8] = [
+        "authorization",
+        "authentication",
+        "cookie",
+        "token",
+        "secret",
+        "password",
+        "credential",
+        "apikey",
+    ];
+    let name = name.to_ascii_lowercase();
+    let words = Vec::from_iter(name.split(|c: char| !c.is_ascii_alphanumeric()));
+    let joined = words.concat();
+    words.iter().any(|word| matches!(*word, "auth" | "jwt"))
+        || PARTS.iter().any(|part| joined.contains(part))
 }
 
 pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {

@@ -23,7 +23,7 @@ use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
 use super::watch::watch;
 use crate::action::{Action, needs_force};
-use crate::dashboard::Dashboard;
+use crate::dashboard::{Access, Dashboard};
 use crate::outcome::MAX_ERRORS_SHOWN;
 use crate::queries::unsent;
 use crate::rows::RowAction;
@@ -581,7 +581,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             "The dashboard is running at http://{}/ (press Ctrl-C to stop).{rights}",
             listener.local_addr()?
         ));
-        let dashboard = Dashboard::new(self.admin).allow_changes(move |_| by.clone());
+        let access = by.map_or(Access::Read, Access::Change);
+        let dashboard = Dashboard::new(self.admin, move |_| access.clone());
         dashboard.serve(listener, shutdown_signal()).await?;
         Ok(true)
     }

@@ -15,4 +15,4 @@ mod status;
 mod submit;
 mod views;
 
-pub use router::Dashboard;
+pub use router::{Access, Dashboard};

@@ -30,12 +30,33 @@ const SCRIPT: &str = concat!(include_str!("live.js"), include_str!("plot.js"));
 
 const MAX_FORM_BYTES: usize = 16 << 10;
 
-type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
+type Authorize = dyn Fn(&Parts) -> Access + Send + Sync;
+
+/// The rights of one request to a [`Dashboard`].
+///
+/// # Examples
+///
+/// ```
+/// use inbox_console::Access;
+///
+/// let login: Option<String> = None;
+/// assert_eq!(login.map_or(Access::Denied, Access::Change), Access::Denied);
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Access {
+    /// The request gets the status 403, and learns nothing about the inbox.
+    Denied,
+    /// The visitor sees every page, including payloads, but cannot make changes.
+    Read,
+    /// The visitor can also make changes, such as replaying dead letters. The audit log records them under this name.
+    Change(String),
+}
 
 /// A web dashboard that shows processes, dead letters, waiting messages and the outbox.
 ///
-/// The dashboard reads from the database, so one instance covers every process. It shows payloads and has no login, so
-/// **put it behind your own authentication**.
+/// The dashboard reads from the database, so one instance covers every process. It shows payloads and has no login of
+/// its own, so your application decides the [`Access`] of each request.
 ///
 /// # Examples
 ///
@@ -43,7 +64,7 @@ type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 /// # #[cfg(feature = "postgres")]
 /// # async fn example(pool: sqlx::PgPool) -> Result<axum::Router, inbox_runtime::admin::AdminError> {
 /// use inbox_runtime::admin::Admin;
-/// use inbox_console::Dashboard;
+/// use inbox_console::{Access, Dashboard};
 /// use inbox_runtime::schema::Tables;
 ///
 /// /// The extension that your authentication middleware adds to each request.
@@ -51,9 +72,10 @@ type Authorize = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 /// struct User { name: String, is_on_call: bool }
 ///
 /// let admin = Admin::open(pool, &Tables::default()).await?;
-/// let dashboard = Dashboard::new(admin).allow_changes(|request| {
-///     let user = request.extensions.get::<User>()?;
-///     user.is_on_call.then(|| user.name.clone())
+/// let dashboard = Dashboard::new(admin, |request| match request.extensions.get::<User>() {
+///     Some(user) if user.is_on_call => Access::Change(user.name.clone()),
+///     Some(_) => Access::Read,
+///     None => Access::Denied,
 /// });
 /// Ok(axum::Router::new().nest("/admin/inbox", dashboard.router()))
 /// # }
@@ -65,43 +87,36 @@ pub struct Dashboard<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Dashboard<Db> {
-    /// Creates a read-only dashboard.
-    #[must_use]
-    pub fn new(admin: Admin<Db>) -> Self {
-        Self {
-            admin,
-            authorize: Box::new(|_| None),
-            status: SharedStatus::default(),
-        }
-    }
-
-    /// Allows visitors to make changes, such as replaying and discarding dead letters.
+    /// Creates a dashboard that calls `authorize` for each request.
     ///
-    /// `who` is called for each request. It returns the visitor's name for the audit log, or `None` to give the visitor
-    /// read-only access. By default, all visitors are read-only.
+    /// Deny a request unless it proves a login. The dashboard then stays closed even if your middleware does not run,
+    /// as happens in axum to a route that is added after the layer.
     ///
     /// # Examples
     ///
     /// ```
     /// # use inbox_runtime::admin::Admin;
-    /// # use inbox_console::Dashboard;
+    /// # use inbox_console::{Access, Dashboard};
     /// # use inbox_runtime::InboxDatabase;
     /// # fn example<Db: InboxDatabase>(admin: Admin<Db>) {
     /// # #[derive(Clone)]
-    /// # struct User { name: String }
+    /// # struct User;
     /// // Your authentication middleware adds a `User` to each request.
-    /// let dashboard = Dashboard::new(admin).allow_changes(|request| {
-    ///     request.extensions.get::<User>().map(|user| user.name.clone())
+    /// let dashboard = Dashboard::new(admin, |request| {
+    ///     request.extensions.get::<User>().map_or(Access::Denied, |_| Access::Read)
     /// });
     /// # }
     /// ```
     #[must_use]
-    pub fn allow_changes(
-        mut self,
-        who: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
+    pub fn new(
+        admin: Admin<Db>,
+        authorize: impl Fn(&Parts) -> Access + Send + Sync + 'static,
     ) -> Self {
-        self.authorize = Box::new(who);
-        self
+        Self {
+            admin,
+            authorize: Box::new(authorize),
+            status: SharedStatus::default(),
+        }
     }
 
     /// Returns a router that serves the dashboard at `/`. It can be nested under any path.
@@ -116,7 +131,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         Router::new().route("/", get(respond.clone()).post(respond))
     }
 
-    /// Serves the dashboard on a loopback address, without authentication, until `shutdown` completes.
+    /// Serves the dashboard on a loopback address until `shutdown` completes.
     ///
     /// To prevent DNS rebinding attacks, requests are rejected unless their `Host` header is `localhost` or a loopback
     /// address.
@@ -134,11 +149,11 @@ impl<Db: InboxDatabase> Dashboard<Db> {
     ///
     /// ```no_run
     /// # use inbox_runtime::admin::Admin;
-    /// # use inbox_console::Dashboard;
+    /// # use inbox_console::{Access, Dashboard};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> std::io::Result<()> {
     /// let listener = tokio::net::TcpListener::bind("127.0.0.1:7878").await?;
-    /// Dashboard::new(admin).serve(listener, inbox_runtime::shutdown_signal()).await?;
+    /// Dashboard::new(admin, |_| Access::Read).serve(listener, inbox_runtime::shutdown_signal()).await?;
     /// # Ok(()) }
     /// ```
     pub async fn serve(
@@ -155,6 +170,11 @@ impl<Db: InboxDatabase> Dashboard<Db> {
 
     async fn respond(&self, request: Request) -> Response {
         let (request, body) = request.into_parts();
+        let by = match (self.authorize)(&request) {
+            Access::Denied => return (StatusCode::FORBIDDEN, "access denied").into_response(),
+            Access::Read => None,
+            Access::Change(name) => Some(name),
+        };
         let Ok(token) = Token::of(&request.headers) else {
             return (
                 StatusCode::INTERNAL_SERVER_ERROR,
@@ -162,7 +182,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
             )
                 .into_response();
         };
-        let (by, mut params) = ((self.authorize)(&request), Params::default());
+        let mut params = Params::default();
         params.add(request.uri.query().unwrap_or_default().as_bytes());
         let file = |kind, text: &'static str| {
             token.protect(([(header::CONTENT_TYPE, kind)], text).into_response())

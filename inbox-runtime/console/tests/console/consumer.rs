@@ -1,6 +1,6 @@
 //! Tests the dashboard's page for one consumer.
 
-use inbox_console::Dashboard;
+use inbox_console::{Access, Dashboard};
 use inbox_guarantees::eventually;
 use inbox_guarantees::http::Client;
 use inbox_runtime::admin::Admin;
@@ -43,7 +43,8 @@ async fn a_consumers_page_has_only_its_own_rows_and_the_actions_that_apply() {
     }
     assert_eq!(page(&url, "shipping").await.status, 404);
 
-    let read_only = Dashboard::new(Admin::open(pool.clone(), &Tables::default()).await.unwrap());
+    let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
+    let read_only = Dashboard::new(admin, |_| Access::Read);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     tokio::spawn(read_only.serve(listener, std::future::pending()));

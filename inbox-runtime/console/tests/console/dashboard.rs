@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base64::Engine as _;
-use inbox_console::Dashboard;
+use inbox_console::{Access, Dashboard};
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually};
 use inbox_runtime::admin::Admin;
@@ -18,9 +18,15 @@ use crate::incident::{Incident, Served as _, World};
 
 /// Serves the dashboard and returns its URL.
 pub(crate) async fn serve(pool: &PgPool) -> String {
-    let page = Dashboard::new(Admin::open(pool.clone(), &Tables::default()).await.unwrap());
-    let page = page.allow_changes(|request| {
-        (!request.headers.contains_key("x-guest")).then(|| "ada".to_owned())
+    let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
+    let page = Dashboard::new(admin, |request| {
+        if request.headers.contains_key("x-stranger") {
+            Access::Denied
+        } else if request.headers.contains_key("x-guest") {
+            Access::Read
+        } else {
+            Access::Change("ada".to_owned())
+        }
     });
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/admin/inbox", listener.local_addr().unwrap());
