@@ -109,6 +109,9 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// On PostgreSQL, the pool may connect through a pooler in any mode, with or without sqlx's statement cache. No
     /// setting, lock or prepared statement outlives a transaction.
     ///
+    /// Methods that change nothing need only `SELECT`, and work on a read replica. The others then return the
+    /// database's error.
+    ///
     /// If you already have an inbox, use [`Inbox::admin`](crate::Inbox::admin) instead.
     ///
     /// # Errors
@@ -134,7 +137,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             inspection => inspection?,
         };
         conn.done();
-        let problems = texts(&inspection.findings, Severity::Problem);
+        let problems = texts(&inspection.findings, &[Severity::Problem]);
         if !problems.is_empty() {
             return Err(AdminError::InvalidSchema { problems });
         }
@@ -214,8 +217,11 @@ impl<Db: InboxDatabase> Admin<Db> {
         conn.done();
         inspection.findings.extend(failover);
         Ok(CheckReport {
-            problems: texts(&inspection.findings, Severity::Problem),
-            warnings: texts(&inspection.findings, Severity::Warning),
+            problems: texts(
+                &inspection.findings,
+                &[Severity::Problem, Severity::CannotWrite],
+            ),
+            warnings: texts(&inspection.findings, &[Severity::Warning]),
         })
     }
 
@@ -309,10 +315,10 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 }
 
-fn texts(findings: &[Finding], severity: Severity) -> Vec<String> {
+fn texts(findings: &[Finding], severities: &[Severity]) -> Vec<String> {
     let matching = findings
         .iter()
-        .filter(|finding| finding.severity == severity);
+        .filter(|finding| severities.contains(&finding.severity));
     matching.map(|finding| finding.text.clone()).collect()
 }
 

@@ -41,7 +41,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             }
             for finding in &inspection.findings {
                 match finding.severity {
-                    Severity::Problem => problems.push(finding.text.clone()),
+                    Severity::Problem | Severity::CannotWrite => {
+                        problems.push(finding.text.clone())
+                    }
                     Severity::Warning => tracing::warn!(database = Db::NAME, "{}", finding.text),
                 }
             }
@@ -56,7 +58,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         && !inspection
             .findings
             .iter()
-            .any(|one| matches!(one.severity, Severity::Problem))
+            .any(|one| one.severity != Severity::Warning)
     {
         match check_broker(&config.pool, &inspection.statements, name, &cli_options).await {
             Ok(is_recorded) => unrecorded_broker = (!is_recorded).then(|| name.clone()),

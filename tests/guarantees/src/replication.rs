@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{PgPool, Postgres};
+use sqlx::{ConnectOptions as _, PgPool, Postgres};
 use tokio::task::block_in_place;
 
 use crate::database::Sandbox;
@@ -77,6 +77,13 @@ impl Cluster {
         let pool = self.sandbox.pool.options().clone();
         pool.max_connections(connections)
             .connect_lazy_with(options.application_name(name))
+    }
+
+    /// Returns the URL of the sandbox's database on the standby.
+    #[must_use]
+    pub fn standby_url(&self) -> String {
+        let options = PgConnectOptions::clone(&self.sandbox.pool.connect_options());
+        options.port(self.nodes[1].1.port()).to_url_lossy().into()
     }
 
     /// Cuts the replication link. Data in transit is lost.

@@ -3,12 +3,14 @@
 use axum::body::Body;
 use axum::http::Request;
 use inbox_guarantees::http::Client;
-use inbox_guarantees::order;
-use sqlx::Postgres;
+use inbox_guarantees::{order, unique};
+use sqlx::mysql::MySqlConnectOptions;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{ConnectOptions as _, MySql, PgPool, Postgres, Sqlite};
 
-use crate::cli::{asked, inbox};
+use crate::cli::{asked, command, inbox, url_of};
 use crate::dashboard::serve;
-use crate::incident::Incident;
+use crate::incident::{Incident, Served};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stranger_sees_nothing_and_an_operator_sees_no_credentials() {
@@ -52,4 +54,110 @@ async fn a_stranger_sees_nothing_and_an_operator_sees_no_credentials() {
     let json = asked(&sandbox.url, &show, 0).await;
     assert!(json["headers"].to_string().contains("hunter2"), "{json}");
     incident.running.stop().await;
+}
+
+/// Runs the commands that need no particular row.
+async fn list_everything(url: &str) {
+    // The exit status of these two is 1 if there is an alert, or no such message.
+    for arguments in ["status", "find ok-1"] {
+        let output = command(url, arguments).output().await.unwrap();
+        assert!(output.status.code() < Some(2), "{arguments}: {output:?}");
+    }
+    for subject in [
+        "consumers",
+        "dead-letters",
+        "waiting",
+        "blocked",
+        "stored",
+        "outbox",
+    ] {
+        inbox(url, &format!("{subject} list"), 0).await;
+    }
+    inbox(url, "dead-letters causes", 0).await;
+    inbox(url, "size", 0).await;
+}
+
+/// Reads everything through `url`, while the service runs and after it has stopped, and fails to change anything.
+async fn only_read<Db: Served>(incident: Incident<Db>, url: &str) {
+    let letter = incident
+        .id("inbox_dead_letters WHERE message_id = 'bad-2'")
+        .await;
+    let waiting = incident
+        .id("inbox_messages WHERE message_id = 'slow-1'")
+        .await;
+    list_everything(url).await;
+    incident.running.stop().await;
+    assert_eq!(
+        asked(url, "status", 1).await["unfinished"]["dead_letters"],
+        4
+    );
+    inbox(url, "consumers show invoices", 0).await;
+    inbox(url, &format!("dead-letters show {letter}"), 0).await;
+    inbox(url, &format!("waiting show {waiting}"), 0).await;
+    inbox(url, &format!("dead-letters discard {letter} --yes"), 2).await;
+    let open = "inbox_dead_letters WHERE discarded_at IS NULL";
+    assert_eq!(incident.sandbox.count(open).await, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn select_is_enough_to_read_on_postgres() {
+    let incident = Incident::<Postgres>::new().await;
+    let (sandbox, role) = (&incident.sandbox, incident.sandbox.role().await);
+    let grant = format!("GRANT SELECT ON ALL TABLES IN SCHEMA public TO {role}");
+    sandbox.run(&grant).await;
+    let url = format!("{}&options[role]={role}", sandbox.url);
+    assert!(inbox(&url, "check", 1).await.contains("grant INSERT"));
+
+    let options: PgConnectOptions = url.parse().unwrap();
+    let pages = serve(&PgPool::connect_lazy_with(options)).await;
+    for view in [
+        "overview",
+        "consumers",
+        "consumer&name=invoices",
+        "dead-letters",
+        "causes",
+        "waiting",
+        "outbox",
+        "system",
+        "find&message_id=bad-2",
+    ] {
+        let page = Client::default().get(&format!("{pages}?view={view}")).await;
+        assert_eq!(page.status, 200, "{view}: {}", page.text());
+    }
+    only_read(incident, &url).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn select_is_enough_to_read_on_mysql() {
+    let (incident, user) = (Incident::<MySql>::new().await, unique("u"));
+    let grant = format!("CREATE USER {user} IDENTIFIED BY 'u'; GRANT SELECT ON * TO {user}");
+    incident.sandbox.run(&grant).await;
+    let options: MySqlConnectOptions = incident.sandbox.url.parse().unwrap();
+    let url = options.username(&user).password("u").to_url_lossy();
+    only_read(incident, url.as_str()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_only_file_is_enough_to_read_on_sqlite() {
+    let incident = Incident::<Sqlite>::new().await;
+    let url = format!("{}?mode=ro", url_of(&incident.sandbox));
+    only_read(incident, &url).await;
+}
+
+mod slow {
+    use inbox_guarantees::replication::{Cluster, Replication};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_standby_is_enough_to_read() {
+        let cluster = Cluster::start(Replication::Asynchronous).await;
+        let url = cluster.standby_url();
+        list_everything(&url).await;
+        assert!(
+            inbox(&url, "check", 1)
+                .await
+                .contains("a standby in recovery")
+        );
+    }
 }

@@ -61,7 +61,7 @@ pub(super) async fn inspect(
         due_index_hint,
     };
     // Otherwise this check would fail for a reason that was already reported.
-    if flavor.is_supported() && settings.is_on("autocommit") {
+    if flavor.is_supported() && settings.is_on("autocommit") && !settings.is_on("read_only") {
         findings.extend(check_transaction(conn, &statements, options).await?);
     }
     Ok(Inspection {
@@ -154,7 +154,7 @@ fn check_server(
     }
     for name in ["read_only", "super_read_only"] {
         if settings.is_on(name) {
-            findings.push(Finding::problem(format!(
+            findings.push(Finding::cannot_write(format!(
                 "{name} is on: the server is a replica, but the inbox must write; connect the pool to the primary"
             )));
         }
@@ -174,7 +174,7 @@ fn check_server(
             )));
         }
         if settings.get("binlog_format") == Some("STATEMENT") {
-            findings.push(Finding::problem(
+            findings.push(Finding::cannot_write(
                 "binlog_format = STATEMENT: the server rejects writes at the isolation level READ COMMITTED; set it \
                  to ROW or MIXED",
             ));

@@ -214,7 +214,7 @@ pub(super) async fn check(
         ));
     }
     if let Some(function) = row.optional_text("denied_function")? {
-        findings.push(Finding::problem(format!(
+        findings.push(Finding::cannot_write(format!(
             "the role {role} cannot call {function}, which the inbox needs to wait until a row is durable; run \
              `GRANT EXECUTE ON FUNCTION {function} TO {role}`"
         )));

@@ -237,7 +237,7 @@ impl Settings {
             )));
         }
         if self.in_recovery {
-            findings.push(Finding::problem(
+            findings.push(Finding::cannot_write(
                 "the server is a standby in recovery, but the inbox must write; connect the pool to the primary",
             ));
         }

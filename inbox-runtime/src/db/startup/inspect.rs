@@ -84,12 +84,22 @@ impl Finding {
             text: text.into(),
         }
     }
+
+    /// Reports that this user or this server can only read.
+    pub(in crate::db) fn cannot_write(text: impl Into<String>) -> Self {
+        Self {
+            severity: Severity::CannotWrite,
+            text: text.into(),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Severity {
     /// The finding is logged, and the inbox starts.
     Warning,
-    /// The inbox does not start.
+    /// The inbox does not start, but an `Admin` opens. The database then rejects its changes.
+    CannotWrite,
+    /// Neither an inbox nor an `Admin` starts.
     Problem,
 }

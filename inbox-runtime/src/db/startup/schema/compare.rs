@@ -38,6 +38,12 @@ pub(crate) async fn check_tables<Db: Catalog>(
                         .map(sentence)
                         .map(Finding::warning),
                 );
+                if let Some(text) = missing_privileges(&expected, &table).map(sentence) {
+                    findings.push(match table.denied.iter().any(|it| it == "SELECT") {
+                        true => Finding::problem(text),
+                        false => Finding::cannot_write(text),
+                    });
+                }
                 problems::<Db>(&expected, &table)
             }
         };
@@ -95,15 +101,18 @@ fn problems<Db: Catalog>(expected: &ExpectedTable<'_>, table: &Table) -> Vec<Str
                 .to_owned(),
         );
     }
+    problems
+}
+
+fn missing_privileges(expected: &ExpectedTable<'_>, table: &Table) -> Option<String> {
     let mut denied = table.denied.clone();
     denied.retain(|privilege| expected.privileges.contains(&privilege.as_str()));
-    if !denied.is_empty() {
-        problems.push(format!(
+    (!denied.is_empty()).then(|| {
+        format!(
             "lacks privileges for the pool's user; grant {} on it",
             denied.join(", ")
-        ));
-    }
-    problems
+        )
+    })
 }
 
 fn wrong_type<Db: Catalog>(column: &Column, content: Content) -> Option<String> {
