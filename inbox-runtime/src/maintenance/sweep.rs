@@ -93,6 +93,14 @@ impl Sweep {
         self.batches += 1;
         // `removed` cannot tell, because expired rows are interleaved with rows that are still needed.
         let has_more = examined >= self.limit.into();
+        // Either no kept row is left, or the purge may not delete anything now. That must not reset the rotation.
+        if self.is_revisiting && self.examined == 0 {
+            self.has_skipped = true;
+            if self.from.take().is_none() {
+                (self.is_revisiting, self.limit) = (false, self.max_limit);
+            }
+            return Swept::Partly;
+        }
         (self.from, self.limit) = (next.filter(|_| has_more), self.max_limit);
         if let Some(bookmark) = self.bookmark.as_mut().filter(|_| self.is_revisiting) {
             if !has_more || removed == 0 {

@@ -745,6 +745,37 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_purge_that_must_wait_keeps_its_place_among_the_kept_rows() {
+        let sandbox = Db::fresh(6).await;
+        claims(&sandbox.pool, "needed", 350, "5000000").await;
+        let waiting = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload, next_attempt_at)
+            SELECT 'billing', message_id, 'orders', '[]', '', '2999-01-01 00:00:00.000' FROM inbox_processed_messages";
+        sandbox.run(waiting).await;
+        let inbox = sandbox.inbox().serve(charge::handler());
+        let retention = Retention::default().purge(EAGER());
+        let running = inbox.retention(retention).start().await;
+        let bookmarks = "inbox_reports WHERE kind = 'purge' AND report LIKE '%until%'";
+        sandbox.until_count(1, bookmarks).await;
+
+        // An unidentified message stops the purge of claims, but not that of other rows.
+        let unidentified =
+            "UPDATE inbox_messages SET message_id = NULL WHERE message_id = 'needed-1'";
+        sandbox.run(unidentified).await;
+        for run in 0..4 {
+            let attempt = format!(
+                "INSERT INTO inbox_attempts (consumer_name, message_id, attempts, last_failure, last_failed_at)
+                 VALUES ('billing', 'run-{run}', 1, '', {})",
+                Db::in_seconds(-5_000_000)
+            );
+            sandbox.run(&attempt).await;
+            sandbox.until_count(0, "inbox_attempts").await;
+        }
+        running.stop().await;
+        assert_eq!(sandbox.count(bookmarks).await, 1);
+        assert_eq!(sandbox.claims_total().await, 350);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn without_a_purge_nothing_is_deleted() {
         let sandbox = Db::fresh(6).await;
         sandbox.run(Db::WATCH).await;
