@@ -20,9 +20,9 @@ RETURNING encode(result, 'hex'), encode(payload_hash, 'hex');
 
 -- name: store_step
 -- Stores the result $6 with the payload hash $7, even if the lease was lost. The first result wins, and is returned.
-PREPARE {name} (text, text, text, text, interval, bytea, bytea) AS
+-- The lease's duration is in microseconds.
 INSERT INTO {steps} AS found (message_id, consumer_name, step, leased_by, leased_until, written_at, result, payload_hash)
-VALUES ($1, $2, $3, $4, statement_timestamp() + $5, statement_timestamp(), $6, $7)
+VALUES ($1, $2, $3, $4, statement_timestamp() + $5 * interval '1 microsecond', statement_timestamp(), $6, $7)
 ON CONFLICT (message_id, consumer_name, step) DO UPDATE SET
     result = COALESCE(found.result, excluded.result),
     payload_hash = CASE WHEN found.result IS NULL THEN excluded.payload_hash ELSE found.payload_hash END,

@@ -157,8 +157,8 @@ pub(crate) trait Storage:
         None
     }
 
-    /// Begins a transaction, writes a step and commits, all in one round trip. If the database cannot do that, it sends
-    /// nothing and returns `None`.
+    /// Begins a transaction, writes a step and commits, if the database has a faster way than the shared statements.
+    /// Otherwise it sends nothing and returns `None`.
     fn commit_step(
         _backend: &mut Backend<Self>,
         _begin: &Begin,

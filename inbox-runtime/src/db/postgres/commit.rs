@@ -13,7 +13,8 @@ use super::literals::{plain_array, text, texts};
 use super::pipeline::{Pipeline, State, transaction_of};
 use super::prepared::Prepared;
 use crate::db::database::{Backend, Committing};
-use crate::db::driver::dialect::{Hex, time_literal};
+use crate::db::driver::dialect::time_literal;
+use crate::db::driver::query::Query;
 use crate::db::tables::claim::{Claims, NextClaimed};
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};
 use crate::db::worker::response::encode;
@@ -31,6 +32,12 @@ impl Committing for Postgres {
         // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
         if let Err(error) = backend.tx.conn().flush().await {
             return (fence_failed(error), None);
+        }
+        if let Some(response) = done.response.map(encode) {
+            let hold = Query::<Self>::new(backend.statements.sql.hold_response.text());
+            if let Err(error) = hold.bytes(&response).execute(backend.tx.conn()).await {
+                return (fence_failed(error), None);
+            }
         }
         backend.state.sent_commit = true;
         backend.state.set_interruptible(None);
@@ -112,18 +119,14 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
         pipeline.extend(&statements.restore_plans);
     }
     let consumer = text(done.keys.first().map(|key| key.consumer));
-    if let (Some(response), [key]) = (done.response.map(encode), done.keys) {
-        let (id, response) = (text(key.message_id.encoded()), Hex(&response));
-        pipeline.execute(
-            Prepared::Response,
-            format_args!("{id},{consumer},'{response}'"),
-        );
+    if let (Some(_), [key]) = (done.response, done.keys) {
+        let id = text(key.message_id.encoded());
+        pipeline.execute(Prepared::Response, format_args!("{id},{consumer}"));
         if key.has_created_at() {
             pipeline.push(statements.sql.partitioned_response.fill(&[
                 ("id", &id.to_string()),
                 ("consumer", &consumer.to_string()),
                 ("created_at", &time_literal::<Postgres>(key.created_at)),
-                ("response", &response.to_string()),
             ]));
         }
     }

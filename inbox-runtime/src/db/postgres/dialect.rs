@@ -32,7 +32,7 @@ templates! {
     PostgresSql {
         claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, existing, response,
         claim_before_history, claim_unpartitioned, claim_partitioned, claim_timed, existing_timed, boundaries,
-        partitioned_response, adopt_claim, lease_step, store_step,
+        hold_response, partitioned_response, adopt_claim, lease_step, store_step,
         touch_attempts, forget_attempts, store, lease_settings, advance, lease, done,
     }
 }

@@ -1,26 +1,37 @@
-//! Steps on PostgreSQL. A lease or a result shares one round trip with its BEGIN and COMMIT.
+//! Steps on PostgreSQL. A lease or a result is one statement.
 
-use inbox_core::__internal::StepResult;
+use inbox_core::__internal::{PayloadHash, StepResult};
 use sqlx::Postgres;
 
-use super::durability::{push_commit, record_server};
+use super::durability::{commit, push_commit, record_server};
 use super::literals::{bytes_of_hex, text};
 use super::prepared::Prepared;
 use super::session::{between_transactions, push_begin};
 use crate::db::database::Backend;
 use crate::db::driver::begin::Begin;
-use crate::db::driver::dialect::Hex;
+use crate::db::driver::query::{Query, Row};
 use crate::db::tables::steps::{StepState, StepWrite};
-
-/// A larger result is sent as a parameter, because its literal would cost more than the round trips that it saves.
-const MAX_LITERAL_BYTES: usize = 64 * 1024;
 
 pub(super) async fn commit_step(
     backend: &mut Backend<Postgres>,
     begin: &Begin,
     write: &StepWrite<'_>,
 ) -> sqlx::Result<Option<StepState>> {
-    let row = format!(
+    backend.state.set_interruptible(None);
+    let state = match write.result {
+        None => lease(backend, begin, write).await,
+        Some(result) => store(backend, begin, write, result).await,
+    };
+    state.map(Some)
+}
+
+/// Shares one round trip with BEGIN and COMMIT.
+async fn lease(
+    backend: &mut Backend<Postgres>,
+    begin: &Begin,
+    write: &StepWrite<'_>,
+) -> sqlx::Result<StepState> {
+    let arguments = format!(
         "{},{},{},'{}','{} seconds'",
         text(write.key.message_id.encoded()),
         text(write.key.consumer),
@@ -28,32 +39,52 @@ pub(super) async fn commit_step(
         write.lease.token(),
         write.lease.duration.as_secs_f64(),
     );
-    let (statement, arguments) = match write.result {
-        None => (Prepared::LeaseStep, row),
-        Some((result, _)) if result.json.len() > MAX_LITERAL_BYTES => return Ok(None),
-        Some((result, hash)) => {
-            let (json, hash) = (Hex(&result.json), Hex(hash.as_bytes()));
-            let arguments = format!(r"{row},E'\\x{json}',E'\\x{hash}'");
-            (Prepared::StoreStep, arguments)
-        }
-    };
-    backend.state.set_interruptible(None);
     let mut pipeline = between_transactions(backend)?;
     push_begin(&mut pipeline, begin);
-    let upsert = pipeline.execute(statement, arguments);
+    let upsert = pipeline.execute(Prepared::LeaseStep, arguments);
     let commit = push_commit(&mut pipeline);
     let results = pipeline.run().await?;
     backend.state.is_open = false;
     record_server(&mut backend.state, &results, commit);
+    match results.rows_of(upsert) {
+        [row] => read_state(row),
+        _ => Ok(StepState::Busy),
+    }
+}
 
-    let [row] = results.rows_of(upsert) else {
-        return Ok(Some(StepState::Busy));
-    };
+/// Takes three round trips, because the result must be a parameter. The text of a statement can end up in logs.
+async fn store(
+    backend: &mut Backend<Postgres>,
+    begin: &Begin,
+    write: &StepWrite<'_>,
+    (result, hash): (&StepResult, &PayloadHash),
+) -> sqlx::Result<StepState> {
+    let mut pipeline = between_transactions(backend)?;
+    push_begin(&mut pipeline, begin);
+    pipeline.run().await?;
+    let (sql, token) = (
+        backend.statements.sql.store_step.text(),
+        write.lease.token(),
+    );
+    let upsert = Query::<Postgres>::new(sql)
+        .id(write.key.message_id.encoded())
+        .id(write.key.consumer)
+        .id(write.step)
+        .text(&*token)
+        .integer(write.lease.duration.as_micros())
+        .bytes(&result.json)
+        .bytes(hash.as_bytes());
+    let row = upsert.one(backend.tx.conn()).await?;
+    commit(backend, None).await?;
+    read_state(&row)
+}
+
+fn read_state(row: &Row<Postgres>) -> sqlx::Result<StepState> {
     let Some(json) = row.optional_text(0)?.as_deref().map(bytes_of_hex) else {
-        return Ok(Some(StepState::Leased));
+        return Ok(StepState::Leased);
     };
-    Ok(Some(StepState::Completed {
+    Ok(StepState::Completed {
         result: StepResult { json },
         payload_hash: row.optional_text(1)?.as_deref().map(bytes_of_hex),
-    }))
+    })
 }

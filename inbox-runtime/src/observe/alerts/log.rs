@@ -13,7 +13,7 @@ use super::active::Alerts;
 /// the inbox inspects a queue. The inbox reports the relevant failures itself, together with how to fix them. Append
 /// `,inbox_runtime=debug` to log every message.
 ///
-/// It also turns off sqlx's log of slow statements, because their text can contain step results and saved responses.
+/// It also turns off sqlx's log of slow statements, because waiting for a lock would fill it with long statements.
 ///
 /// # Examples
 ///

@@ -7,6 +7,7 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::dispatch::Shared;
 use inbox_guarantees::http::{Client, Response as HttpResponse};
 use inbox_guarantees::proxy::{AtCommit, Proxied as _};
+use inbox_guarantees::round_trips::RoundTrips;
 use inbox_guarantees::script::ScriptDatabase as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
@@ -18,6 +19,7 @@ use inbox_runtime::extract::Headers;
 use inbox_runtime::handler::Response;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Inbox, InboxDatabase, MessageId, State, Tx, inbox_handler};
+use sqlx::postgres::PgConnectOptions;
 use sqlx::{Pool, Postgres, Sqlite};
 use tokio::net::TcpListener;
 use tokio::sync::Barrier;
@@ -333,5 +335,24 @@ async fn handlers_that_do_not_fit_their_peers_are_rejected_at_the_start() {
         "several consumers",
     ] {
         assert!(problems.contains(problem), "{problem}: {problems}");
+    }
+}
+
+/// The server logs the text of a statement that fails, and the driver that of a slow one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_response_is_not_in_the_text_of_any_statement() {
+    let (sandbox, trips) = (Postgres::fresh(2).await, RoundTrips::default());
+    let direct: PgConnectOptions = sandbox.url.parse().unwrap();
+    let server = format!("{}:{}", direct.get_host(), direct.get_port());
+    let tap = trips.tap(server.parse().unwrap()).await;
+    let pool = Pool::connect_lazy_with(direct.port(tap.address().port()));
+    let api = Api::start(&pool, postgres::pay::handler()).await;
+    let first = api.post("k", "", ORDER).await;
+    assert_eq!(whole(&api.post("k", "", ORDER).await), whole(&first));
+    assert_eq!((first.status, sandbox.balance("acc-1").await), (201, 100));
+    let trips = trips.seen();
+    assert!(trips.iter().any(|trip| trip.says("SET response")));
+    for secret in ["urn:payment", "75726e3a7061796d656e74"] {
+        assert!(!trips.iter().any(|trip| trip.says(secret)), "{trips:?}");
     }
 }

@@ -352,8 +352,7 @@ async fn with_step(
     steps: Steps<Postgres>,
     id: MessageId,
 ) -> Result<(), HandlerError> {
-    let length = if id.as_str() == "large" { 100_000 } else { 1 };
-    let call = |_| async move { Ok::<_, String>("'".repeat(length)) };
+    let call = |_| async { Ok::<_, String>("hunter2".to_owned()) };
     order.amount = steps.run("call", call).await?.len().try_into().unwrap();
     let mut tx = steps.begin().await;
     bill!(Postgres, order, id, tx);
@@ -361,7 +360,7 @@ async fn with_step(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_lease_of_a_step_and_a_small_result_cost_one_round_trip_each() {
+async fn a_step_is_leased_in_one_round_trip_and_its_result_is_a_parameter() {
     /// The claim, and the history with its four planner settings.
     const FULL_CLAIM: usize = CLAIM + 5;
     const ROLLBACK: usize = 1;
@@ -369,18 +368,17 @@ async fn the_lease_of_a_step_and_a_small_result_cost_one_round_trip_each() {
     const STEP: usize = 4;
 
     let worker = TappedWorker::running(with_step::handler()).await;
-    worker.publish(["small"]);
+    worker.publish(["m-1"]);
     let trips = worker.asked().await;
     let expected = [
-        FULL_CLAIM, ROLLBACK, STEP, STEP, FULL_CLAIM, OWN, OWN, COMMIT,
+        FULL_CLAIM, ROLLBACK, STEP, 2, 1, 1, FULL_CLAIM, OWN, OWN, COMMIT,
     ];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
-
-    worker.publish(["large"]);
-    let trips = worker.asked().await;
-    assert!(listed(&trips).len() < 100_000, "the result is in the SQL");
-    assert_eq!(worker.sandbox.balance("acc-1").await, 100_002);
-    worker.end(3).await;
+    for secret in ["hunter2", "68756e74657232"] {
+        assert!(!trips.iter().any(|trip| trip.says(secret)), "{trips:?}");
+    }
+    assert_eq!(worker.sandbox.balance("acc-1").await, 14);
+    worker.end(2).await;
 }
 
 mod slow {
