@@ -224,12 +224,12 @@ fn any_compressed_payload_is_rejected_or_stays_within_the_limit() {
 }
 
 #[test]
-fn a_gigabyte_bomb_is_rejected_after_16_megabytes() {
+fn a_gigabyte_bomb_is_rejected_after_a_megabyte() {
     let _alone = alone();
     let bomb = compressed("gzip", &vec![0; 1 << 20]).repeat(1024);
     let envelope = Envelope::new(bomb).header(CONTENT_ENCODING, "gzip");
     // A `Vec` doubles its capacity.
-    assert!(within(32 << 20, || envelope.body()).is_err_and(|error| error.is_too_large()));
+    assert!(within(2 << 20, || envelope.body()).is_err_and(|error| error.is_too_large()));
 }
 
 #[test]

@@ -21,8 +21,9 @@ impl Envelope {
     ///
     /// # Errors
     ///
-    /// Returns an error if the payload uses another known compression format or decompresses to more than 16 MiB. Also
-    /// returns an error for a malformed CloudEvent, a batch of events, or an event format other than JSON.
+    /// Returns an error if the payload uses another known compression format, or decompresses to more than its source's
+    /// `max_decompressed_size` (1 MiB by default). Also returns an error for a malformed CloudEvent, a batch of events,
+    /// or an event format other than JSON.
     ///
     /// # Examples
     ///
@@ -78,7 +79,7 @@ impl Envelope {
     /// # Errors
     ///
     /// Returns an error if the payload cannot be decompressed, or if the result is
-    /// [larger](UnreadablePayload::is_too_large) than `limit` bytes or 16 MiB.
+    /// [larger](UnreadablePayload::is_too_large) than `limit` bytes.
     pub fn inflated(&self, limit: usize) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
         encoding::plain_within(self, limit)
     }

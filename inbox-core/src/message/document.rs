@@ -92,6 +92,7 @@ pub fn read_document(document: &str, payload: Bytes) -> Result<(Envelope, bool),
         published_at,
         headers,
         unsigned_headers: read.unsigned,
+        max_decompressed_size: None,
         payload,
     };
     Ok((envelope, read.transform))
@@ -207,6 +208,7 @@ mod tests {
                 <[Option<String>; 6]>::try_from(texts).unwrap();
             let envelope = Envelope {
                 unsigned_headers: Vec::new(),
+                max_decompressed_size: None,
                 id,
                 broker_id,
                 deduplication_id: None,

@@ -12,12 +12,21 @@ use super::json;
 /// The header that lists the encodings of a payload, in the order in which they were applied (RFC 9110, section 8.4).
 pub const CONTENT_ENCODING: &str = "content-encoding";
 
-/// The limit for all layers combined. A megabyte of gzip can expand to a gigabyte.
-const MAX_INFLATED: usize = 16 << 20;
+/// The default limit for all layers combined. A kilobyte of gzip can expand to a megabyte, and decoding that into a
+/// `serde_json::Value` can take a hundred more.
+const MAX_DECOMPRESSED_SIZE: usize = 1 << 20;
+
+/// Sets the size up to which everything that reads this envelope decompresses its payload. `None` is the default.
+pub const fn limit_decompression(envelope: &mut Envelope, bytes: Option<usize>) {
+    envelope.max_decompressed_size = bytes;
+}
 
 /// Returns the decompressed payload.
 pub(super) fn plain(envelope: &Envelope) -> Result<Cow<'_, [u8]>, UnreadablePayload> {
-    plain_within(envelope, MAX_INFLATED)
+    let limit = envelope
+        .max_decompressed_size
+        .unwrap_or(MAX_DECOMPRESSED_SIZE);
+    plain_within(envelope, limit).map_err(UnreadablePayload::naming_the_setting)
 }
 
 pub(super) fn plain_within(
@@ -33,7 +42,6 @@ pub(super) fn plain_within(
     let encodings = lists
         .iter()
         .flat_map(|list| list.split(|byte| matches!(byte, b',' | b':')));
-    let limit = limit.min(MAX_INFLATED);
     let mut room = limit;
     for encoding in encodings.map(<[u8]>::trim_ascii).rev() {
         let encoding = String::from_utf8_lossy(encoding).to_ascii_lowercase();
@@ -72,7 +80,7 @@ pub(super) fn plain_within(
 fn inflate(decoder: impl Read, room: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     decoder
-        .take(room as u64 + 1)
+        .take((room as u64).saturating_add(1))
         .read_to_end(&mut bytes)
         .map_err(|error| format!("it cannot be decompressed ({error})"))?;
     Ok(bytes)

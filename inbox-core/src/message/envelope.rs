@@ -58,6 +58,8 @@ pub struct Envelope {
     pub unsigned_headers: Vec<String>,
     /// The payload, byte for byte.
     pub payload: Bytes,
+    /// The limit of the message's source, or `None` for the default. It is neither stored nor published.
+    pub(super) max_decompressed_size: Option<usize>,
 }
 
 impl Envelope {
@@ -241,6 +243,14 @@ impl UnreadablePayload {
             why: format!("it decompresses to more than the limit of {limit}"),
             is_too_large: true,
         }
+    }
+
+    /// Names the setting, if the error is about its limit.
+    pub(super) fn naming_the_setting(mut self) -> Self {
+        if self.is_too_large {
+            self.why += "; to read it, raise `max_decompressed_size` on its source";
+        }
+        self
     }
 
     /// Returns `true` if the decompressed payload exceeds the size limit.

@@ -29,7 +29,7 @@ pub use consumer::{ConsumerName, InvalidConsumerName};
 pub use created::{InvalidCreatedAt, MAX_CREATED_AHEAD};
 pub use document::{InvalidDocument, read_document, write_document};
 pub use due::InvalidTime;
-pub use encoding::CONTENT_ENCODING;
+pub use encoding::{CONTENT_ENCODING, limit_decompression};
 pub use envelope::{Envelope, UnreadablePayload};
 pub use headers::Headers;
 pub use id::{InvalidMessageId, MAX_ID_BYTES, MessageId, StoredId, stored_id};

@@ -293,8 +293,8 @@ fn the_error_for_an_unreadable_body_names_the_cause() {
         (encoded("zstd", *b"\x28\xb5\x2f\xfd"), "`zstd`"),
         (encoded("gzip", &gzip(BODY)[..22]), "cannot be decompressed"),
         (
-            encoded("gzip", gzip(vec![b' '; 1 << 16]).repeat(257)),
-            "16 MiB",
+            encoded("gzip", gzip(vec![b' '; 1 << 16]).repeat(17)),
+            "1 MiB; to read it, raise `max_decompressed_size`",
         ),
         (Envelope::new(gzip(BODY)), "gzip"),
         (Envelope::new(utf_16(BODY)), "UTF-16"),

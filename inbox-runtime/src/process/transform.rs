@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::__internal::{restore_unsigned, take_unsigned};
+use inbox_core::__internal::{limit_decompression, restore_unsigned, take_unsigned};
 use inbox_core::Envelope;
 
 use super::call::{Interrupted, failure_of, supervise};
@@ -123,6 +123,7 @@ impl Format {
     ) -> Result<Box<Envelope>, TransformError> {
         let running = async {
             if let Some(transform) = self.transforms.first() {
+                limit_decompression(&mut envelope, self.max_decompressed_size);
                 // Whatever the transform reads can become part of the identity.
                 let unsigned = take_unsigned(&mut envelope);
                 let broker_id = envelope.broker_id.clone();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__internal::unreadable_at;
+use inbox_core::__internal::{limit_decompression, unreadable_at};
 use inbox_core::extract::UnreadablePayload;
 use inbox_core::{Envelope, HandlerError, Place};
 
@@ -17,6 +17,7 @@ type Transform =
 pub(crate) struct Format {
     pub(crate) message_type: Option<Vec<Place>>,
     pub(crate) key: Option<Vec<Place>>,
+    pub(crate) max_decompressed_size: Option<usize>,
     /// The checks reject more than one.
     pub(crate) transforms: Vec<Arc<Transform>>,
     pub(crate) timeout: Duration,
@@ -30,6 +31,7 @@ impl Format {
         Self {
             message_type: None,
             key: None,
+            max_decompressed_size: None,
             transforms: Vec::new(),
             timeout: Duration::from_secs(10),
             max_hold: Some(Duration::from_mins(15)),
@@ -42,7 +44,10 @@ impl Format {
 
     /// Returns `true` if handlers get another envelope than the one that was delivered.
     pub(crate) const fn changes_envelopes(&self) -> bool {
-        self.has_transform() || self.message_type.is_some() || self.key.is_some()
+        self.has_transform()
+            || self.message_type.is_some()
+            || self.key.is_some()
+            || self.max_decompressed_size.is_some()
     }
 
     /// Returns the reason why the payload cannot be read, if the search for the value of `place` gets to the payload.
@@ -63,8 +68,9 @@ impl Format {
             .find_map(|place| unreadable_at(envelope, place))
     }
 
-    /// Sets the type and the key from their places.
+    /// Applies the limit on decompression, and sets the type and the key from their places.
     pub(crate) fn resolve(&self, mut envelope: Envelope) -> Envelope {
+        limit_decompression(&mut envelope, self.max_decompressed_size);
         let first = |places: &Vec<Place>| {
             places
                 .iter()

@@ -252,6 +252,25 @@ impl SourceConfig {
         self
     }
 
+    /// Sets the size in bytes up to which a payload with a `content-encoding` is decompressed. Defaults to 1 MiB.
+    ///
+    /// A larger message is dead-lettered, and can be replayed after you have raised the limit. The limit also applies
+    /// to stored, parked and replayed messages of this source, but not to payloads that arrive uncompressed.
+    ///
+    /// A few hundred bytes can expand to this size, and decoding can take a hundred times as much memory, in each
+    /// worker. Keep the limit low if you do not trust every producer.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.max_decompressed_size(8 * 1024 * 1024);
+    /// ```
+    pub const fn max_decompressed_size(mut self, bytes: usize) -> Self {
+        self.format.max_decompressed_size = Some(bytes);
+        self
+    }
+
     /// Rewrites each message before it is identified, outside any transaction. A source can have one transform.
     ///
     /// Handlers and this source's places see the result. You must also call [`id`](Self::id), with

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use axum::http::request::Parts;
 use bytes::Bytes;
-use inbox_core::__internal::{CLOUD_EVENTS_JSON, CONTENT_ENCODING};
+use inbox_core::__internal::{CLOUD_EVENTS_JSON, CONTENT_ENCODING, limit_decompression};
 use inbox_core::{Envelope, Place};
 
 use super::client;
@@ -33,6 +33,7 @@ pub(super) fn envelope(
     if settings.is_signed {
         envelope = with_signed_format(envelope, settings.max_body);
     }
+    limit_decompression(&mut envelope, Some(settings.max_body));
     envelope.check_json()?;
 
     let is_event = envelope.is_structured_cloud_event();
@@ -48,6 +49,8 @@ pub(super) fn envelope(
     if settings.has_signed_id() {
         envelope.unsigned_headers = unsigned_headers(settings, &envelope)?;
     }
+    // From here on the source's limit applies, as it will to a stored copy.
+    limit_decompression(&mut envelope, None);
     Ok(envelope)
 }
 

@@ -187,7 +187,8 @@ impl Webhook {
     ///
     /// Defaults to [the scheme's limit](Scheme::max_body), which is 25 MiB for GitHub and 1 MiB for the others.
     ///
-    /// The limit applies both before and after decompression. A body is never decompressed to more than 16 MiB.
+    /// The limit applies both before and after decompression. To read larger compressed bodies, also raise the source's
+    /// [`max_decompressed_size`](crate::SourceConfig::max_decompressed_size).
     ///
     /// # Examples
     ///

@@ -1,10 +1,13 @@
 //! A transform runs on every path to a handler, only the original is stored, and its failures lose nothing.
 
 use std::future::pending;
+use std::io::Read as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
+use flate2::Compression;
+use flate2::read::GzEncoder;
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
@@ -116,7 +119,7 @@ async fn ordered(
 
 on_each_database!(
     #[inbox_handler(consumer = "billing", mode = "stored")]
-    async fn stored(
+    pub(super) async fn stored(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
@@ -388,4 +391,35 @@ async fn the_test_kit_retries_a_transform_when_its_clock_advances() {
     vault.fix();
     inbox.advance(Duration::from_mins(1)).await;
     assert_eq!(sandbox.ledger_rows("later").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_decompresses_too_far_is_replayed_after_its_source_raises_the_limit() {
+    let sandbox = Sqlite::fresh(10).await;
+    let order = r#"{"account":"acc-1","amount":100}"#.to_owned() + &" ".repeat(2 << 20);
+    let mut payload = Vec::new();
+    let mut encoder = GzEncoder::new(order.as_bytes(), Compression::fast());
+    encoder.read_to_end(&mut payload).unwrap();
+    let message = Envelope::new(payload).header("content-encoding", "gzip");
+    let start = |configure: fn(SourceConfig) -> SourceConfig| {
+        let orders = configure(SourceConfig::new(sandbox.broker.queue("orders")));
+        let inbox = sandbox.builder().source("orders", orders).fast_polls();
+        inbox.register(sqlite::stored::handler()).start()
+    };
+
+    let running = start(|source| source).await;
+    sandbox.publish(message.clone().id("m-1"));
+    sandbox.until_count(1, "inbox_dead_letters").await;
+    running.stop().await;
+    let failure = sandbox.dead_letter_texts().await.concat();
+    assert!(failure.contains("`max_decompressed_size`"), "{failure}");
+
+    let running = start(|source| source.max_decompressed_size(3 << 20)).await;
+    let (letters, all) = (sandbox.admin().await.dead_letters(), Filter::new());
+    let all = all.all_consumers();
+    letters.replay_all(&all, "ada", drop).await.unwrap();
+    sandbox.publish(message.id("m-2"));
+    sandbox.until_count(2, "ledger").await;
+    running.stop().await;
+    assert_eq!(sandbox.balance("acc-1").await, 200);
 }
