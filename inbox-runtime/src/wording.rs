@@ -105,3 +105,10 @@ pub(crate) fn latency(time: Duration) -> String {
         _ => span(time),
     }
 }
+
+/// Shortens an error for an alert.
+pub(crate) fn excerpt(error: &str) -> String {
+    const MAX_BYTES: usize = 500;
+    let (kept, rest) = error.split_at(error.floor_char_boundary(MAX_BYTES));
+    format!("{kept}{}", if rest.is_empty() { "" } else { "..." })
+}

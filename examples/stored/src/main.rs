@@ -115,7 +115,7 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
                 .blocked(&Filter::new())
                 .await?
                 .entries
-                .pop()
+                .pop_if(|key| !key.is_retrying)
             {
                 Some(key) => return Ok(key),
                 None => sleep(RENDERING).await,

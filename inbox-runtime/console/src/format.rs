@@ -205,6 +205,15 @@ pub(super) fn alert_title(alert: &Alert) -> String {
     }
 }
 
+/// Returns an alert's detail as a sentence.
+pub(super) fn headline(alert: &Alert) -> String {
+    let mut text = line(&alert.detail);
+    if let Some(first) = text.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    text
+}
+
 /// Formats the age of an alert like `for 5 min`, if it is known.
 pub(super) fn alert_age(alert: &Alert) -> Option<String> {
     Some(format!(

@@ -75,7 +75,10 @@ fn detail(record: &MessageRecord) -> Cell {
         RecordKind::Waiting(WaitingState::Due) => "its consumer is busy, paused or not running",
         RecordKind::Waiting(WaitingState::Delayed) => "delayed until its next attempt",
         RecordKind::Waiting(WaitingState::Scheduled) => "scheduled with `not_before`",
-        RecordKind::Waiting(WaitingState::Blocked) => "behind a message with its ordering key",
+        RecordKind::Waiting(WaitingState::Queued) => "behind a message with its ordering key",
+        RecordKind::Waiting(WaitingState::Blocked) => {
+            "blocked by a failed message with its ordering key"
+        }
         RecordKind::Blocking => "its ordering key is blocked",
         _ => record.detail.as_deref().unwrap_or_default(),
     })

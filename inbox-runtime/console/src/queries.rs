@@ -5,9 +5,11 @@ use std::time::Duration;
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
     Admin, AdminError, ConsumerRecord, ConsumerState, ConsumerStatus, Filter, OutboxEntry,
-    OutboxState, Status,
+    OutboxState, Status, WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
+
+use crate::format::list;
 
 /// When a repeated read of the status starts over. After a failover, its connection may never respond.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_mins(1);
@@ -20,6 +22,12 @@ pub(super) const OUTBOX_STATES: [(&str, OutboxState); 5] = [
     ("resending", OutboxState::Resending),
     ("scheduled", OutboxState::Scheduled),
 ];
+
+pub(super) fn waiting_state(name: &str) -> Result<WaitingState, String> {
+    let all = || WaitingState::ALL.iter().copied();
+    let found = all().find(|state| state.as_str() == name);
+    found.ok_or_else(|| format!("expected one of {}", list(all().map(WaitingState::as_str))))
+}
 
 #[derive(serde::Serialize)]
 pub(super) struct Unsent {

@@ -63,6 +63,7 @@ pub(super) fn consumers(status: &Status) -> Table {
                 "backlog",
                 backlog(consumer.backlog, consumer.is_backlog_partial),
             ),
+            ("blocked", if_any(consumer.blocked, Count)),
             ("msg/s", throughput(consumer.per_second, consumer.processes)),
             ("median", handler_time(consumer.median)),
             ("p99", handler_time(consumer.p99)),
@@ -81,17 +82,39 @@ pub(super) fn consumer_state(status: &Status, name: &str, consumer: &ConsumerSta
         alerts.any(|it| it.kind == kind && concerns(it, name, consumer))
     };
     match consumer.state {
-        ConsumerState::Running if has(AlertKind::SourceDown) => State("source down", false),
-        ConsumerState::Running if has(AlertKind::Failing) => State("failing", false),
+        ConsumerState::Running | ConsumerState::Behind if has(AlertKind::SourceDown) => {
+            State("source down", false)
+        }
+        ConsumerState::Running | ConsumerState::Behind if has(AlertKind::SchemaMismatch) => {
+            State("schema mismatch", false)
+        }
         ConsumerState::Running if has(AlertKind::BlockedKeys) => State("blocked keys", false),
         ConsumerState::Running if has(AlertKind::DeadLetters) => State("dead letters", false),
         ConsumerState::Running => State("running", true),
+        ConsumerState::Failing => State("failing", false),
         ConsumerState::Behind => State("behind", false),
         ConsumerState::Paused => State("paused", false),
         ConsumerState::BreakerOpen => State("breaker open", false),
         ConsumerState::NotRunning => State("not running", false),
         other => Cell::debug(other),
     }
+}
+
+pub(super) fn handlers(consumer: &ConsumerStatus) -> Table {
+    let rows = consumer.handlers.iter().map(|handler| {
+        [
+            ("handler", Cell::text(&handler.name)),
+            ("processed", Number(handler.counts.processed)),
+            ("failed attempts", if_any(handler.counts.failures, Number)),
+            ("dead letters", if_any(handler.counts.dead_letters, Number)),
+            ("mean time", handler_time(handler.mean)),
+            (
+                "share of time",
+                Figure(format!("{:.0}%", handler.share * 100.0)),
+            ),
+        ]
+    });
+    Table::new("Recently active handlers", "", rows)
 }
 
 pub(super) fn backlog(count: Option<u64>, is_partial: bool) -> Cell {
@@ -539,13 +562,7 @@ pub(super) fn waiting_message(message: &StoredMessage) -> Table {
 }
 
 fn waiting_state(entry: &WaitingEntry) -> Cell {
-    Cell::text(match entry.state {
-        WaitingState::Due => "due",
-        WaitingState::Delayed => "delayed",
-        WaitingState::Scheduled => "scheduled",
-        WaitingState::Blocked => "blocked",
-        other => return Cell::debug(other),
-    })
+    Cell::text(entry.state.as_str())
 }
 
 pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
@@ -560,8 +577,9 @@ pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
         }
         WaitingState::Delayed => "This message is waiting for its next attempt.",
         WaitingState::Scheduled => "This message is waiting for its `not_before` time.",
+        WaitingState::Queued => "This message runs after the earlier messages of its ordering key.",
         WaitingState::Blocked => {
-            "This message runs after the earlier messages of its ordering key. Resolve the first of them."
+            "An earlier message of its ordering key has failed. Resolve that one first."
         }
         _ => "This message is waiting.",
     }
@@ -572,6 +590,10 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
         let letter = key.dead_letter.as_ref();
         [
             ("head", Id(key.head.into())),
+            (
+                "state",
+                State(if key.is_retrying { "retrying" } else { "dead" }, false),
+            ),
             ("consumer", Cell::text(&key.consumer)),
             ("tenant", key.tenant.as_ref().into()),
             ("ordering key", Cell::text(&key.ordering_key)),
@@ -581,7 +603,7 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
                 "dead letter",
                 letter.map_or(Empty, |letter| Id(letter.id.into())),
             ),
-            ("failure", letter.map(|letter| &letter.failure).into()),
+            ("failure", key.failure.as_ref().into()),
         ]
     });
     Table::new("Blocked ordering keys", "No keys are blocked.", rows).without_empty("tenant")

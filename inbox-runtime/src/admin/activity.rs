@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use super::behind::behind_alert;
+use super::handlers::HandlerStatus;
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, RowCounts, Timestamped};
 use crate::observe::{Alert, AlertKind, LastError};
@@ -36,7 +37,8 @@ pub struct ConsumerStatus {
     pub state: ConsumerState,
     /// The number of processes that are running this consumer.
     pub processes: u64,
-    /// The messages that wait in the consumer's [`sources`](Self::sources), plus those that are [`due`](Self::due).
+    /// The messages that wait in the consumer's [`sources`](Self::sources), plus those that are [`due`](Self::due) or
+    /// running.
     ///
     /// A source's count includes the types that only other consumers take. If a count is unknown, this is the sum of
     /// the others, or `None` if that is zero.
@@ -45,6 +47,8 @@ pub struct ConsumerStatus {
     pub is_backlog_partial: bool,
     /// The stored and parked messages that are due. Delayed messages do not count.
     pub due: u64,
+    /// The messages of [blocked keys](super::BlockedKey). More workers would not help them, so they are no backlog.
+    pub blocked: u64,
     /// The throughput, in messages processed per second.
     pub per_second: f64,
     /// The median handler time, or `None` if no handler has finished recently.
@@ -55,6 +59,8 @@ pub struct ConsumerStatus {
     pub p99: Option<Duration>,
     /// How busy the consumer keeps the workers that it may use, from 0 to 1, or `None` if it is not running.
     pub utilization: Option<f64>,
+    /// The handlers that were recently active, the busiest first.
+    pub handlers: Vec<HandlerStatus>,
     /// The estimated time until the backlog is gone.
     pub catch_up: CatchUp,
     /// The latest failure in any process that reported in the last hour.
@@ -90,6 +96,8 @@ pub enum ConsumerState {
     NotRunning,
     /// The [circuit breaker](crate::config::CircuitBreaker) of one of its handlers is open in at least one process.
     BreakerOpen,
+    /// One of its handlers is [failing](crate::monitor::AlertKind::Failing) in at least one process.
+    Failing,
     /// The consumer is [behind](crate::monitor::AlertKind::Behind).
     Behind,
     /// The consumer is running.
@@ -148,7 +156,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         let mut trends: Trends = self.latest_report().await?;
         let hour = self.buckets(Resolution::Minute, reports, now).await?;
 
-        let mut fleet = Fleet::new(reports, &counts.due, now);
+        let mut fleet = Fleet::new(reports, &counts.backlogs, now);
         for record in &paused {
             fleet.consumers.entry(&record.name).or_default();
         }
@@ -160,7 +168,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                 trends.swap_remove(name).unwrap_or_default(),
             );
             // An old count under a new time would look like a backlog that has stopped moving.
-            let observed_at = if consumer.due > 0 {
+            let observed_at = if consumer.stored.due > 0 {
                 counts.counted_at
             } else {
                 now
@@ -172,6 +180,8 @@ impl<Db: InboxDatabase> Admin<Db> {
                 ConsumerState::NotRunning
             } else if consumer.has_alert(name, AlertKind::BreakerOpen) {
                 ConsumerState::BreakerOpen
+            } else if consumer.has_alert(name, AlertKind::Failing) {
+                ConsumerState::Failing
             } else if trend.behind_since().is_some() {
                 ConsumerState::Behind
             } else {
@@ -186,11 +196,13 @@ impl<Db: InboxDatabase> Admin<Db> {
                 processes: consumer.running.len() as u64,
                 backlog: load.backlog(),
                 is_backlog_partial: load.is_partial(),
-                due: consumer.due,
+                due: consumer.stored.due,
+                blocked: consumer.stored.blocked,
                 per_second: consumer.sum(|it| it.processed_per_second),
                 median: times.percentile(50),
                 p99: times.percentile(99),
                 utilization: consumer.utilization(),
+                handlers: HandlerStatus::all_of(consumer),
                 catch_up: trend.catch_up(),
                 last_error: own.filter_map(|it| it.last_error.clone()).max(),
                 subscriptions: subscriptions(name, reports, now),

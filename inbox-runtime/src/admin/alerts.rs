@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use super::unfinished::last_error;
 use super::{Admin, AdminError, TableStats};
-use crate::db::{
-    Destinations, InboxDatabase, OutboxSize, RowCounts, Stalled, StoredMessage, Timestamped,
-};
+use crate::db::{Destinations, InboxDatabase, Stalled, StoredMessage, Timestamped};
 use crate::maintenance::{nodes, partitions};
-use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
+use crate::observe::{Alert, AlertKind, Subject};
 use crate::reports::documents::ProcessReport;
 use crate::settings::is_same_queue;
-use crate::wording::{count_of, format_duration, list};
+use crate::wording::{format_duration, list, span};
 
 /// How long a row may be expired without an alert, unless the purge runs rarely.
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
@@ -72,13 +71,17 @@ impl<Db: InboxDatabase> Admin<Db> {
         running: &[&ProcessReport],
     ) -> Result<Vec<Alert>, AdminError> {
         let mut alerts = Vec::new();
+        let ids = stalled
+            .iter()
+            .flat_map(|it| [it.overdue, it.delayed, it.blocking]);
+        let failures = self.failures(&Vec::from_iter(ids.flatten())).await?;
         for found in stalled {
             let name = &found.consumer;
             let mut raise = |kind, since, detail| alerts.push(about(name, kind, since, detail));
             let describe = |id, state, limit| {
-                let limit = format_duration(limit);
+                let (limit, error) = (format_duration(limit), last_error(&failures, id));
                 format!(
-                    "a message of `{name}` {state} more than {limit}; run `inbox waiting show {id}`"
+                    "a message of `{name}` {state} more than {limit}{error}; run `inbox waiting show {id}`"
                 )
             };
             if let Some(id) = found.overdue
@@ -105,68 +108,12 @@ impl<Db: InboxDatabase> Admin<Db> {
                 raise(AlertKind::MessageDelayed, found.delayed_since, detail);
             }
             if let Some(id) = found.blocking {
-                let detail = describe(id, "will block its ordering key for", Stalled::MAX_DELAY);
+                let detail = describe(id, "will hold up its ordering key for", Stalled::MAX_DELAY);
                 raise(AlertKind::MessageBlocking, found.blocking_since, detail);
             }
         }
         Ok(alerts)
     }
-}
-
-/// Finds dead letters, blocked keys and problems with the outbox.
-pub(super) fn unfinished_alerts(counts: &RowCounts, running: &[&ProcessReport]) -> Vec<Alert> {
-    let (unfinished, mut alerts) = (counts.unfinished, Vec::new());
-    let describe = |count, total, noun| match total {
-        OutboxSize::MAX_COUNT => format!("at least {}", count_of(count, noun)),
-        _ => count_of(count, noun),
-    };
-    for found in &counts.dead_letters {
-        let count = describe(found.count, unfinished.dead_letters, "open dead letter");
-        let detail = match &found.consumer {
-            Some(name) => format!("the consumer `{name}` has {count} to replay or discard"),
-            None => format!("{count} reached no consumer; replay or discard each"),
-        };
-        let subject = Subject {
-            consumer: found.consumer.clone(),
-            ..Subject::default()
-        };
-        alerts.push(Alert::new(
-            AlertKind::DeadLetters,
-            subject,
-            Some(found.since),
-            detail,
-        ));
-    }
-    for found in &counts.blocked_keys {
-        let (name, since) = (
-            found.consumer.as_deref().unwrap_or_default(),
-            Some(found.since),
-        );
-        let count = describe(found.count, unfinished.blocked_keys, "ordering key");
-        let detail = format!("the consumer `{name}` has {count} blocked by dead letters");
-        alerts.push(about(name, AlertKind::BlockedKeys, since, detail));
-    }
-    // Without a relay, a resend never fails, so the lag does not show it.
-    if unfinished.outbox.resending > 0 && !running.iter().any(|report| report.has_relay) {
-        let detail = "a resend is waiting for a relay with a publisher; start one, or run \
-            `inbox outbox cancel-resend`";
-        let kind = AlertKind::OutboxBehind;
-        alerts.push(Alert::new(
-            kind,
-            Subject::default(),
-            None,
-            detail.to_owned(),
-        ));
-    }
-    for (kind, detail) in outbox_problems(unfinished.outbox) {
-        // The outbox does not record when a message became a dead letter.
-        let since = match kind {
-            AlertKind::OutboxBehind => counts.counted_at.checked_sub(unfinished.outbox.lag),
-            _ => None,
-        };
-        alerts.extend(detail.map(|detail| Alert::new(kind, Subject::default(), since, detail)));
-    }
-    alerts
 }
 
 fn about(consumer: &str, kind: AlertKind, since: Option<SystemTime>, detail: String) -> Alert {
@@ -255,8 +202,13 @@ pub(super) fn purge_behind(
     let limit = MAX_PURGE_LAG.max(interval.unwrap_or_default().saturating_mul(2));
     let table = tables.iter().max_by_key(|table| table.purge_lag)?;
     let lag = table.purge_lag.filter(|lag| *lag > limit)?;
+    let cause = match interval {
+        Some(_) => "",
+        None => ", and no process has reported that it purges",
+    };
     let detail = format!(
-        "the purge is more than an hour behind in `{}`; check that a process purges, or run `inbox purge`",
+        "the purge is {} behind in `{}`{cause}; run `inbox purge` to catch up",
+        span(lag),
         table.name
     );
     let since = measured_at.checked_sub(lag);

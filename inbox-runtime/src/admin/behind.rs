@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use super::handlers::HandlerStatus;
 use crate::db::OutboxSize;
 use crate::observe::{Alert, AlertKind, Histogram, Subject};
 use crate::reports::estimate::{CatchUp, Trend};
@@ -23,7 +24,7 @@ pub(super) fn behind_alert(
     let count = number(backlog.count?);
     let place = match source {
         Some(source) => format!("wait in the source `{source}`"),
-        None if consumer.due >= OutboxSize::MAX_COUNT => {
+        None if consumer.stored.due >= OutboxSize::MAX_COUNT => {
             "or more are due in the database".to_owned()
         }
         None => "are due in the database".to_owned(),
@@ -85,20 +86,24 @@ fn describe(name: &str, consumer: &Consumer<'_>, since: SystemTime, hour: &[Buck
     for point in buckets.filter_map(|it| it.consumers.get(name)) {
         earlier.add(&point.totals.handler_times);
     }
-    let speed = match [consumer.handler_times(), earlier].map(|it| it.percentile(50)) {
+    let slowdown = match [consumer.handler_times(), earlier].map(|it| it.percentile(50)) {
         [Some(now), Some(before)] if now >= before * 2 => {
-            format!(
-                "takes {} per handler call (up from {})",
-                latency(now),
-                latency(before)
-            )
+            format!("; its median handler time is up from {}", latency(before))
         }
-        [Some(now), _] => format!("takes {} per handler call", latency(now)),
-        [None, _] => "has finished no handler call recently".to_owned(),
+        _ => String::new(),
+    };
+    let busy = percent_busy(consumer);
+    let Some(busiest) = HandlerStatus::all_of(consumer).into_iter().next() else {
+        return "has run no handler recently".to_owned();
+    };
+    let speed = match busiest.mean {
+        Some(mean) => format!("takes {} per call", latency(mean)),
+        None => "has finished no call recently".to_owned(),
     };
     format!(
-        "{speed} and keeps its workers {}% busy",
-        percent_busy(consumer)
+        "keeps its workers {busy}% busy, and spends {:.0}% of that time in the handler {}, which {speed}{slowdown}",
+        busiest.share * 100.0,
+        busiest.name,
     )
 }
 

@@ -149,6 +149,15 @@ pub enum AdminError {
         /// The requested id.
         head: i64,
     },
+    /// The message that blocks an ordering key is not dead.
+    #[error(
+        "stored message {head} is still being retried; run `inbox waiting retry {head}` to retry it now, or \
+         `inbox waiting dead-letter {head}` to continue without it"
+    )]
+    StillRetrying {
+        /// The id of the stored message.
+        head: i64,
+    },
     /// The message that blocks an ordering key has no open dead letter to replay.
     #[error(
         "stored message {head} cannot be resumed: its dead letter was deleted or closed manually; skip the message \
@@ -268,6 +277,7 @@ impl AdminError {
                 | Self::Changed { .. }
                 | Self::NotWaiting { .. }
                 | Self::NotBlocked { .. }
+                | Self::StillRetrying { .. }
                 | Self::NoDeadLetter { .. }
                 | Self::NotInOutbox { .. }
                 | Self::Busy { .. }

@@ -5,9 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
 
-use super::alerts::{
-    merge, not_running, partly_deployed, purge_behind, stopped_with, unfinished_alerts,
-};
+use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
 use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
 use crate::observe::Alert;
@@ -37,7 +35,7 @@ pub struct Status {
     /// The [name of the installation](Admin::installation).
     pub installation: String,
     /// The problems that need an operator's attention: those that running processes report, and those in the tables.
-    /// Each is listed once, however many processes have it.
+    /// Each is listed once, however many processes have it, and the [most urgent](crate::monitor::AlertKind) first.
     pub alerts: Vec<Alert>,
     /// The subscriptions that have received no messages since the running processes started.
     ///
@@ -174,7 +172,9 @@ impl<Db: InboxDatabase> Admin<Db> {
             not_running(&reports, now),
             activity.alerts,
             partly_deployed(&running),
-            unfinished_alerts(&counts, &running),
+            self.dead_letter_alerts(&counts).boxed().await?,
+            self.blocked_alerts(&counts, &running).boxed().await?,
+            self.outbox_alerts(&counts, &running).boxed().await?,
             self.consumer_alerts(&running).await?,
             self.waiting_alerts(&counts.stalled, &running).await?,
             Vec::from_iter(purge_behind(&status.tables, measured_at, &reports)),

@@ -830,6 +830,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// If a consumer's processes disagree, the lowest threshold applies. The count of due messages stops at 100,000, so
     /// a consumer is also behind if that many are due for this long.
     ///
+    /// An ordering key also raises an alert once retries have [blocked](crate::monitor::AlertKind::BlockedKeys) it for
+    /// this long.
+    ///
     /// Defaults to 5 minutes, and must be between 100 milliseconds and 7 days.
     ///
     /// # Examples

@@ -105,7 +105,8 @@ impl<Db: InboxDatabase> Context<Db> {
     }
 
     fn update_commit_alert(&self) {
-        const DETAIL: &str = "the database does not confirm commits; check its synchronous standbys, its disk and the network";
+        const DETAIL: &str = "a commit timed out, and the database has confirmed no trial commit since; on PostgreSQL, \
+            `pg_stat_activity` shows what they wait for";
         // Another task's trial may succeed at any time.
         let detail = || {
             self.session_config

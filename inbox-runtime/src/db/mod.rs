@@ -48,8 +48,10 @@ pub(crate) use driver::guard::ConnectionGuard;
 pub(crate) use driver::query::{Uncached, without_statement_cache};
 #[cfg(feature = "admin")]
 pub(crate) use operations::address::{address, read_server_name};
-pub(crate) use operations::counts::RowCounts;
+#[cfg(feature = "admin")]
+pub(crate) use operations::counts::Tally;
 pub use operations::counts::Unfinished;
+pub(crate) use operations::counts::{RowCounts, StoredBacklog};
 #[cfg(feature = "admin")]
 pub use operations::find::{MessageRecord, RecordKind};
 #[cfg(feature = "admin")]
@@ -98,7 +100,7 @@ pub(crate) use tables::stored::{
 #[cfg(feature = "admin")]
 pub(crate) use tables::stored::{Requeued, RowKey, Scan};
 #[cfg(feature = "admin")]
-pub use tables::stored::{StoredEntry, StoredMessage, WaitingEntry, WaitingState};
+pub use tables::stored::{StoredEntry, StoredMessage, WaitingEntry};
 pub use values::content::Content;
 pub(crate) use values::content::Received;
 pub(crate) use values::dead_letter::INVENTORY;
@@ -114,6 +116,8 @@ pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};
 pub(crate) use values::status::MessageStatus;
 pub(crate) use values::tenant::UNKNOWN_TENANT;
 pub(crate) use values::unidentified::Recipients;
+#[cfg(feature = "admin")]
+pub use values::waiting_state::WaitingState;
 pub use worker::commit::{CommitOutcome, CommitRequest};
 pub(crate) use worker::durability::{Replication, Server};
 pub use worker::session::{Session, SessionConfig};

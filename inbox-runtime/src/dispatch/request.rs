@@ -131,7 +131,7 @@ impl<Db: InboxDatabase> Recovery<Db> for Refusal {
             Action::Wait(delay) => Err(retry_by_client(delay)),
             Action::CountAttempt { retry_after, .. } => {
                 let message = group.first_message();
-                message.counters.count_failure(retry_after);
+                message.counters.count_failure(1, retry_after);
                 log_limited!(
                     warn,
                     (message.source, text.pattern()),

@@ -9,9 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::histogram::{AtomicHistogram, Histogram};
-
-/// Every report repeats the last error, so it is shorter than the text of a dead letter.
-const MAX_ERROR_BYTES: usize = 500;
+use crate::wording::excerpt;
 
 /// An error may quote personal data, and `Admin::erase` cannot reach a process, so the process stops reporting it.
 const ERROR_LIFETIME: Duration = Duration::from_hours(1);
@@ -82,7 +80,9 @@ pub(crate) struct Workers {
 #[derive(Debug)]
 pub(crate) struct ActivityTracker {
     pub(crate) workers: Workers,
-    pub(super) times: AtomicHistogram,
+    times: AtomicHistogram,
+    /// The sum of those times, in microseconds.
+    total_time: AtomicU64,
     /// The number of busy workers, plus the times at which work ended, minus the times at which it began. They share
     /// one word so that a reader never sees one change without the other.
     busy: AtomicU64,
@@ -95,10 +95,23 @@ impl ActivityTracker {
         Self {
             workers: Workers::default(),
             times: AtomicHistogram::new(),
+            total_time: AtomicU64::new(0),
             busy: AtomicU64::new(0),
             created_at: Instant::now(),
             last_error: Mutex::default(),
         }
+    }
+
+    pub(super) fn record_call(&self, time: Duration) {
+        self.times.record(time);
+        let micros = u64::try_from(time.as_micros()).unwrap_or_default();
+        self.total_time.fetch_add(micros, Relaxed);
+    }
+
+    /// Returns the number of calls that have ended, and the sum of their times.
+    pub(crate) fn calls(&self) -> (u64, Duration) {
+        let time = Duration::from_micros(self.total_time.load(Relaxed));
+        (self.times.count(), time)
     }
 
     /// Counts a worker as busy until the guard is dropped.
@@ -108,7 +121,7 @@ impl ActivityTracker {
     }
 
     /// Counts unfinished work as if it ended now, so that a stuck handler does not look idle.
-    fn busy_time(&self) -> Duration {
+    pub(crate) fn busy_time(&self) -> Duration {
         let busy = self.busy.load(Relaxed);
         let ends = self.now().wrapping_mul(busy % MILLISECOND);
         Duration::from_millis(busy.wrapping_add(ends) / MILLISECOND)
@@ -120,16 +133,16 @@ impl ActivityTracker {
     }
 
     pub(crate) fn record_error(&self, text: &str) {
-        let (kept, rest) = text.split_at(text.floor_char_boundary(MAX_ERROR_BYTES));
+        // Every report repeats it, so it is shorter than the text of a dead letter.
         let error = LastError {
             at: SystemTime::now(),
-            text: format!("{kept}{}", if rest.is_empty() { "" } else { "..." }),
+            text: excerpt(text),
         };
         let last = self.last_error.lock();
         *last.unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), error));
     }
 
-    fn last_error(&self) -> Option<LastError> {
+    pub(super) fn last_error(&self) -> Option<LastError> {
         let last = self.last_error.lock();
         let (at, error) = last.unwrap_or_else(PoisonError::into_inner).clone()?;
         (at.elapsed() < ERROR_LIFETIME).then_some(error)

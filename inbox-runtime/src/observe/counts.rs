@@ -10,10 +10,11 @@ use tokio::time::Instant;
 use super::activity::ActivityTracker;
 use super::alerts::{AlertKind, Alerts};
 use super::event::Event;
+use super::failing::Failures;
 use super::metrics::Meters;
 use super::throttle::Throttle;
 
-/// The number of consecutive failures, or of dead letters in a series, that raises an alert.
+/// The number of consecutive unknown commits, or of dead letters in a series, that raises an alert.
 const ALERT_THRESHOLD: u32 = 10;
 
 /// A series of dead letters ends after this long without a new one.
@@ -26,9 +27,7 @@ const SETBACK_GRACE: Duration = Duration::from_mins(1);
 /// messages since. This is three times the default for the longest retry delay.
 const STREAK_LIFETIME: Duration = Duration::from_mins(15);
 
-const IS_FAILING: &str = "keeps failing: none of its last ten runs succeeded";
-const IS_STALLED: &str = "gets no confirmation of its commits; check the database's synchronous standbys, its disk \
-    and the network";
+const IS_STALLED: &str = "got no confirmation of its last ten commits";
 const IS_HELD: &str = "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`; to \
     dead-letter the message now, run `inbox consumers close-breaker CONSUMER`";
 const HANDLER_IS_OPEN: &str =
@@ -83,7 +82,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    pub(super) fn sum<'a>(all: impl Iterator<Item = &'a Counters>) -> Self {
+    pub(crate) fn sum<'a>(all: impl Iterator<Item = &'a Counters>) -> Self {
         let all: Vec<_> = all.collect();
         let sum = |event: Event| {
             all.iter()
@@ -115,7 +114,7 @@ pub(crate) struct Counters {
     pub(crate) activity: ActivityTracker,
     /// The alerts about this handler or source.
     pub(crate) alerts: Alerts,
-    failed_in_a_row: Level,
+    failures: Failures,
     setbacks: Mutex<Option<Setbacks>>,
     unknown_in_a_row: Level,
     /// The time of the last dead letter, and the length of the current series.
@@ -156,22 +155,20 @@ impl Counters {
             state,
             lifetime: None,
         };
-        let streak = |kind, threshold, state| Level {
-            lifetime: Some(STREAK_LIFETIME),
-            ..level(kind, threshold, state)
-        };
-        let (failing_after, is_open) = match consumer {
-            Some(_) => (ALERT_THRESHOLD, HANDLER_IS_OPEN),
-            // The rest of a source's messages reach handlers, whose successes would not end the streak.
-            None => (u32::MAX, SOURCE_IS_OPEN),
+        let is_open = match consumer {
+            Some(_) => HANDLER_IS_OPEN,
+            None => SOURCE_IS_OPEN,
         };
         Self {
             events: Default::default(),
             activity: ActivityTracker::new(),
             meters: Meters::new(consumer.unwrap_or_default()),
-            failed_in_a_row: streak(AlertKind::Failing, failing_after, IS_FAILING),
+            failures: Failures::default(),
             setbacks: Mutex::default(),
-            unknown_in_a_row: streak(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED),
+            unknown_in_a_row: Level {
+                lifetime: Some(STREAK_LIFETIME),
+                ..level(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED)
+            },
             series: Mutex::default(),
             open_breakers: level(AlertKind::BreakerOpen, 1, is_open),
             holds: level(AlertKind::SourceHeld, 1, IS_HELD),
@@ -183,16 +180,19 @@ impl Counters {
     pub(crate) fn count(&self, event: Event) {
         self.events[event as usize].fetch_add(1, Relaxed);
         self.meters.count(event);
-        if event == Event::DeadLetter {
-            self.extend_series();
-        }
         match event {
-            Event::Processed | Event::DeadLetter => self.failed_in_a_row.reset(),
+            Event::Processed => self.record_success(),
+            Event::DeadLetter => self.extend_series(),
             Event::Infrastructure => self.record_setback(),
             _ => {}
         }
         match event {
-            Event::UnknownCommit => self.unknown_in_a_row.increment(),
+            Event::UnknownCommit => {
+                self.unknown_in_a_row.increment();
+                if let Some(error) = self.activity.last_error() {
+                    self.unknown_in_a_row.explain(&error.text);
+                }
+            }
             Event::Processed
             | Event::Duplicate
             | Event::DeadLetter
@@ -203,12 +203,51 @@ impl Counters {
     }
 
     /// Counts a failed attempt. A handler that chooses its delay expects the failure, as with a rate limit.
-    pub(crate) fn count_failure(&self, retry_after: Option<Duration>) {
+    pub(crate) fn count_failure(&self, attempt: u32, retry_after: Option<Duration>) {
         self.count(Event::Failure);
-        match retry_after {
-            Some(_) => self.record_setback(),
-            None => self.failed_in_a_row.increment(),
+        if retry_after.is_some() {
+            return self.record_setback();
         }
+        if attempt <= 1 {
+            self.failures.record_failed_message();
+        }
+        self.failures.record_failed_run();
+        self.update_failing(STREAK_LIFETIME);
+    }
+
+    /// Records why a message was dead-lettered. If it `has_failed_before`, it is already among the failed messages.
+    pub(crate) fn record_dead_letter(&self, error: &str, has_failed_before: bool) {
+        self.activity.record_error(error);
+        if !has_failed_before {
+            self.failures.record_failed_message();
+        }
+        self.failures.end_streak();
+        self.update_failing(SERIES_GAP);
+    }
+
+    fn record_success(&self) {
+        // A success must not extend the alert.
+        if self.failures.record_success() && self.failures.evidence().is_none() {
+            self.update_failing(SERIES_GAP);
+        }
+    }
+
+    fn update_failing(&self, lifetime: Duration) {
+        let subject = self.alerts.subject();
+        let detail = || {
+            // The rest of a source's messages reach handlers, whose successes are not counted here.
+            let evidence = subject.consumer.as_ref().and(self.failures.evidence())?;
+            let (handler, error) = (subject.describe(), self.last_error());
+            Some(format!("{handler} is failing: {evidence}{error}"))
+        };
+        self.alerts
+            .set_with(AlertKind::Failing, Some(lifetime), detail);
+    }
+
+    /// Returns a clause to append to an alert's detail.
+    fn last_error(&self) -> String {
+        let error = self.activity.last_error();
+        error.map_or_else(String::new, |it| format!("; last error: {}", it.text))
     }
 
     /// Records a failure that a healthy handler has in bursts: one commit makes all its rivals conflict, and one lost
@@ -227,13 +266,14 @@ impl Counters {
             last: now,
         });
         if now >= first + SETBACK_GRACE {
-            self.failed_in_a_row.increment();
+            self.failures.record_failed_run();
+            self.update_failing(STREAK_LIFETIME);
         }
     }
 
     /// Records how long one call of the handler took, however it ended.
     pub(crate) fn record_call(&self, time: Duration) {
-        self.activity.times.record(time);
+        self.activity.record_call(time);
         self.meters.record_call(time);
     }
 
@@ -252,8 +292,9 @@ impl Counters {
         *series = Some((Instant::now(), length));
         if length >= ALERT_THRESHOLD {
             let detail = format!(
-                "{} has {length} recent dead letters; this alert clears after a minute without a new one",
-                self.alerts.subject().describe()
+                "{} has {length} recent dead letters{}",
+                self.alerts.subject().describe(),
+                self.last_error()
             );
             self.alerts
                 .raise_for(AlertKind::ManyDeadLetters, detail, SERIES_GAP);
@@ -322,7 +363,7 @@ mod tests {
     async fn setbacks_raise_an_alert_only_while_they_last_without_a_success() {
         let setbacks: [fn(&Counters); 2] = [
             |it| it.count(Event::Infrastructure),
-            |it| it.count_failure(Some(Duration::ZERO)),
+            |it| it.count_failure(1, Some(Duration::ZERO)),
         ];
         for setback in setbacks {
             let counters = Counters::new(Alerts::default().about(Subject::consumer("billing")));

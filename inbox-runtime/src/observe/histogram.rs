@@ -77,6 +77,10 @@ impl AtomicHistogram {
         self.0[passed.count()].fetch_add(1, Relaxed);
     }
 
+    pub(super) fn count(&self) -> u64 {
+        self.0.iter().map(|count| count.load(Relaxed)).sum()
+    }
+
     pub(super) fn snapshot(&self) -> Histogram {
         Histogram::from_counts(self.0.iter().map(|count| count.load(Relaxed)).enumerate())
     }

@@ -7,6 +7,7 @@ mod clock;
 mod counts;
 mod event;
 mod fail_point;
+mod failing;
 mod health;
 mod histogram;
 mod metrics;

@@ -158,6 +158,12 @@ impl Monitor {
         all
     }
 
+    /// Returns the counters of each handler, with the name of its consumer.
+    pub(crate) fn handlers(&self) -> impl Iterator<Item = (&str, &Counters)> {
+        let handlers = self.0.consumers.iter();
+        handlers.map(|(name, counters)| (name.as_str(), &**counters))
+    }
+
     /// Exports these figures for `lifetime`. Afterward they are unknown, or a process that has lost the database would
     /// hold up the maximum over all processes.
     pub(crate) fn set_backlog_stats(

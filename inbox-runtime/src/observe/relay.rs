@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 use super::alerts::{AlertKind, Alerts};
 use super::health::{Condition, ConditionTracker};
 use super::metrics::{Counter, sent_messages};
-use crate::db::OutboxSize;
-use crate::wording::count_of;
+use crate::db::{FailureText, OutboxSize};
+use crate::wording::{count_of, excerpt, span};
 
 /// An outbox lag this long raises an alert.
 const MAX_LAG: Duration = Duration::from_mins(1);
@@ -49,6 +49,8 @@ pub(crate) struct RelayTracker {
     failures: AtomicU64,
     pub(crate) broker: ConditionTracker,
     size: Mutex<(OutboxSize, Option<SystemTime>)>,
+    /// The last error of a round, until one has none.
+    last_error: Mutex<Option<FailureText>>,
 }
 
 impl RelayTracker {
@@ -59,6 +61,7 @@ impl RelayTracker {
             failures: AtomicU64::new(0),
             broker: ConditionTracker::default(),
             size: Mutex::default(),
+            last_error: Mutex::default(),
         }
     }
 
@@ -68,9 +71,22 @@ impl RelayTracker {
         self.failures.fetch_add(failures as u64, Relaxed);
     }
 
+    pub(crate) fn record_error(&self, error: Option<FailureText>) {
+        *self
+            .last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = error;
+    }
+
     pub(crate) fn record_size(&self, size: OutboxSize, counted_at: SystemTime, alerts: &Alerts) {
         *self.size() = (size, Some(counted_at));
-        for (kind, detail) in outbox_problems(size) {
+        let error = self
+            .last_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let cause = error.map(|it| format!("last error: {}", excerpt(it.as_str())));
+        for (kind, detail) in outbox_problems(size, [None, cause]) {
             alerts.set(kind, detail);
         }
     }
@@ -91,20 +107,19 @@ impl RelayTracker {
     }
 }
 
-/// Returns each kind of alert about the outbox, with its detail if it applies.
-pub(crate) fn outbox_problems(size: OutboxSize) -> [(AlertKind, Option<String>); 2] {
-    const BEHIND: &str = "the outbox is lagging; check that a relay with a publisher is running, its broker is up, \
-        and the destinations exist (see `inbox outbox list` and `inbox outbox redirect`); a message for a local source \
-        must be published with `.local()`";
+/// Returns each kind of alert about the outbox, with its detail if it applies. `causes` has what is known about each.
+pub(crate) fn outbox_problems(
+    size: OutboxSize,
+    causes: [Option<String>; 2],
+) -> [(AlertKind, Option<String>); 2] {
+    let [of_dead, of_lag] =
+        causes.map(|cause| cause.unwrap_or_else(|| "see `inbox outbox list`".to_owned()));
     let dead = (size.dead > 0).then(|| {
         let count = count_of(size.dead, "dead letter");
-        format!("the outbox has {count} to retry or discard")
+        format!("the outbox has {count} to retry or discard; {of_dead}")
     });
-    let behind = (size.lag >= MAX_LAG).then(|| match (size.dead, size.resending) {
-        (0, 0) => BEHIND.to_owned(),
-        (0, _) => format!("{BEHIND}; a resend may be failing (see `inbox outbox cancel-resend`)"),
-        _ => format!("{BEHIND}; its dead letters may be blocking ordering keys"),
-    });
+    let behind =
+        (size.lag >= MAX_LAG).then(|| format!("the outbox is {} behind; {of_lag}", span(size.lag)));
     [
         (AlertKind::OutboxDeadLetters, dead),
         (AlertKind::OutboxBehind, behind),

@@ -89,6 +89,9 @@ pub(super) fn report<Db: InboxDatabase>(
         );
     }
     watch.count(sent, tried.len() - sent);
+    if !tried.is_empty() {
+        watch.record_error(retried.first().map(|error| FailureText::of_error(*error)));
+    }
     match tried.iter().find_map(|((_, result), _)| outage(result)) {
         Some(error) if sent == 0 => watch.broker.record_down(error),
         _ if tried.is_empty() => {}

@@ -92,9 +92,42 @@ pub(crate) struct ConsumerReport {
     pub(crate) processed_per_second: f64,
     /// Also counts duplicates and dead letters.
     pub(crate) finished_per_second: f64,
+    pub(crate) dead_per_second: f64,
     pub(crate) handler_times: Histogram,
+    /// The handlers that were active, by their [name and place](crate::observe::Subject::handler).
+    pub(crate) handlers: IndexMap<String, HandlerReport>,
     pub(crate) utilization: f64,
     pub(crate) last_error: Option<LastError>,
+}
+
+/// One handler over a period of time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct HandlerReport {
+    pub(crate) counts: MessageCounts,
+    /// The number of calls that have ended, and the sum of their times.
+    pub(crate) calls: u64,
+    pub(crate) time: Duration,
+    /// How long it occupied workers, including claims, commits and unfinished calls.
+    pub(crate) busy: Duration,
+}
+
+impl HandlerReport {
+    pub(super) const fn since(&self, earlier: &Self) -> Self {
+        Self {
+            counts: self.counts.since(earlier.counts),
+            calls: self.calls.saturating_sub(earlier.calls),
+            time: self.time.saturating_sub(earlier.time),
+            busy: self.busy.saturating_sub(earlier.busy),
+        }
+    }
+
+    pub(super) const fn add(&mut self, more: &Self) {
+        self.counts.add(more.counts);
+        self.calls = self.calls.saturating_add(more.calls);
+        self.time = self.time.saturating_add(more.time);
+        self.busy = self.busy.saturating_add(more.busy);
+    }
 }
 
 /// One source in one process.

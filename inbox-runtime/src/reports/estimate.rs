@@ -43,7 +43,7 @@ pub enum CatchUp {
     /// The backlog will be gone in about this time.
     #[serde(rename = "catching_up", with = "crate::serde_time")]
     In(Duration),
-    /// The backlog is not shrinking, or by less than 5% of the throughput.
+    /// Apart from dead letters, the backlog is not shrinking, or by less than 5% of the throughput.
     NotCatchingUp,
 }
 
@@ -80,6 +80,8 @@ pub(crate) struct Load {
     is_capped: bool,
     /// The longest wait. Backlogs drain at the same time, so their waits do not add up.
     wait: Duration,
+    /// The dead letters per second. They shrink the backlog, but that is not catching up.
+    dead_per_second: f64,
     /// `None` if the consumer is paused or not running. Those states have their own alerts.
     limits: Option<Limits>,
 }
@@ -99,8 +101,20 @@ impl Load {
             due: due.count,
             is_capped: due.count >= Some(OutboxSize::MAX_COUNT),
             wait: all().map(wait).max().unwrap_or_default(),
+            dead_per_second: 0.0,
             limits,
         }
+    }
+
+    /// Adds the running messages from the database. They do not lengthen the wait, because they may be long jobs.
+    pub(super) const fn with_running(mut self, running: u64) -> Self {
+        self.known = self.known.saturating_add(running);
+        self
+    }
+
+    pub(super) const fn with_dead_letters(mut self, per_second: f64) -> Self {
+        self.dead_per_second = per_second;
+        self
     }
 
     pub(crate) fn backlog(&self) -> Option<u64> {
@@ -225,8 +239,9 @@ impl Trend {
             return CatchUp::Unknown;
         };
         let observed = elapsed(start, end);
-        let drained = before.saturating_sub(now);
-        let estimate = seconds(observed.as_secs_f64() * now as f64 / drained as f64);
+        let dead = load.dead_per_second * observed.as_secs_f64();
+        let drained = (before.saturating_sub(now) as f64 - dead).max(0.0);
+        let estimate = seconds(observed.as_secs_f64() * now as f64 / drained);
         if observed < window / 4 {
             // Samples that are close together may come from the same report.
             CatchUp::Unknown

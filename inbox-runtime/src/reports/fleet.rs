@@ -1,13 +1,14 @@
 //! Combines the latest reports of all processes into one view of each queue and consumer.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use indexmap::IndexMap;
 
-use super::documents::{ConsumerReport, ProcessReport, SourceReport, elapsed};
+use super::documents::{ConsumerReport, HandlerReport, ProcessReport, SourceReport, elapsed};
 use super::estimate::{Backlog, Load};
-use crate::db::Timestamped;
+use crate::db::{StoredBacklog, Timestamped};
 use crate::observe::{AlertKind, Histogram};
 use crate::settings::is_same_queue;
 
@@ -26,7 +27,7 @@ impl<'r> Fleet<'r> {
     /// `reports` must be sorted newest first.
     pub(crate) fn new(
         reports: &'r [Timestamped<ProcessReport>],
-        due: &'r IndexMap<String, u64>,
+        stored: &'r IndexMap<String, StoredBacklog>,
         now: SystemTime,
     ) -> Self {
         let mut consumers = IndexMap::<_, Consumer<'_>>::new();
@@ -39,8 +40,10 @@ impl<'r> Fleet<'r> {
                     .extend(row.is_running(now).then_some((&row.report, own)));
             }
         }
-        for (name, count) in due.iter().filter(|(_, count)| **count > 0) {
-            consumers.entry(name).or_default().due = *count;
+        for (name, backlog) in stored {
+            if backlog.due + backlog.running + backlog.blocked > 0 {
+                consumers.entry(name).or_default().stored = *backlog;
+            }
         }
         let queues = group(readers(reports, now));
         for (key, queue) in &queues {
@@ -63,7 +66,7 @@ pub(crate) struct Consumer<'r> {
     pub(crate) running: Vec<(&'r ProcessReport, &'r ConsumerReport)>,
     /// The backlog of each of its [queues](Fleet::queues).
     pub(crate) sources: IndexMap<String, Backlog>,
-    pub(crate) due: u64,
+    pub(crate) stored: StoredBacklog,
     /// Whether any report has the consumer. Otherwise its sources are unknown.
     is_reported: bool,
 }
@@ -73,12 +76,30 @@ impl Consumer<'_> {
         let limits = self.running.iter().map(|(process, _)| process.limits).min();
         let unknown = (!self.is_reported).then(Backlog::default);
         let sources = Vec::from_iter(self.sources.values().copied().chain(unknown));
+        // A message that reached no handler may have been meant for this consumer.
+        let processes = self.running.iter().map(|(process, _)| process);
+        let unrouted = processes.filter_map(|process| process.consumers.get(""));
+        let dead = unrouted.fold(self.sum(|it| it.dead_per_second), |sum, it| {
+            sum + it.dead_per_second
+        });
         Load::new(&sources, self.in_database(), limits.filter(|_| !is_paused))
+            .with_running(self.stored.running)
+            .with_dead_letters(dead)
+    }
+
+    /// Returns the handlers that were active in the last window, the busiest first.
+    pub(crate) fn handlers(&self) -> IndexMap<&str, HandlerReport> {
+        let mut all = IndexMap::<_, HandlerReport>::new();
+        for (name, report) in self.running.iter().flat_map(|(_, own)| &own.handlers) {
+            all.entry(name.as_str()).or_default().add(report);
+        }
+        all.sort_by_cached_key(|name, report| (Reverse(report.busy), *name));
+        all
     }
 
     pub(crate) fn in_database(&self) -> Backlog {
         Backlog {
-            count: Some(self.due),
+            count: Some(self.stored.due),
             per_second: self.sum(|it| it.finished_per_second),
             is_idle: false,
         }

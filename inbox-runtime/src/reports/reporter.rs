@@ -212,7 +212,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let mut checkpoint = checkpoint.unwrap_or_default();
 
         let (ended, mut trends) = (checkpoint.merge(&reports), Trends::new());
-        for (name, consumer) in Fleet::new(&reports, &counts.due, now).consumers {
+        for (name, consumer) in Fleet::new(&reports, &counts.backlogs, now).consumers {
             let load = consumer.load(consumer.has_alert(name, AlertKind::Paused));
             checkpoint.record_backlog(name, load.backlog());
             let mut trend = earlier.swap_remove(name).unwrap_or_default();

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::documents::{ConsumerReport, MessageCounts, SourceReport, Totals};
-use crate::observe::{Activity, Monitor};
+use super::documents::{ConsumerReport, HandlerReport, MessageCounts, SourceReport, Totals};
+use crate::observe::{Activity, Counts, Monitor};
 
 /// The counters at one moment. The default is the start of the process.
 #[derive(Default)]
 pub(super) struct Snapshot {
     pub(super) uptime: Duration,
     consumers: IndexMap<String, (MessageCounts, Activity)>,
+    /// The totals of each consumer's handlers.
+    handlers: IndexMap<String, IndexMap<String, HandlerReport>>,
     /// Each source's settled deliveries, and its report without a rate.
     sources: IndexMap<String, (u64, SourceReport)>,
 }
@@ -44,6 +46,7 @@ impl Snapshot {
         Self {
             uptime,
             consumers: consumers.collect(),
+            handlers: handler_totals(monitor),
             sources: sources.collect(),
         }
     }
@@ -60,11 +63,23 @@ impl Snapshot {
                 processed_per_second: self.rate(earlier, new.processed),
                 finished_per_second: self
                     .rate(earlier, new.processed + new.duplicates + new.dead_letters),
+                dead_per_second: self.rate(earlier, new.dead_letters),
                 handler_times: activity.handler_times.since(&before.handler_times),
+                handlers: self.handlers_since(earlier, name),
                 utilization: activity.utilization_since(&before),
                 last_error: activity.last_error.clone(),
             };
             (name.clone(), report)
+        });
+        reports.collect()
+    }
+
+    fn handlers_since(&self, earlier: &Self, consumer: &str) -> IndexMap<String, HandlerReport> {
+        let (now, before) = (self.handlers.get(consumer), earlier.handlers.get(consumer));
+        let reports = now.into_iter().flatten().filter_map(|(name, totals)| {
+            let before = before.and_then(|it| it.get(name)).copied();
+            let report = totals.since(&before.unwrap_or_default());
+            (report != HandlerReport::default()).then(|| (name.clone(), report))
         });
         reports.collect()
     }
@@ -92,4 +107,26 @@ impl Snapshot {
                 .as_secs_f64()
                 .max(0.001)
     }
+}
+
+fn handler_totals(monitor: &Monitor) -> IndexMap<String, IndexMap<String, HandlerReport>> {
+    let mut all = IndexMap::<_, IndexMap<_, HandlerReport>>::new();
+    for (consumer, counters) in monitor.handlers() {
+        let (calls, time) = counters.activity.calls();
+        let totals = HandlerReport {
+            counts: MessageCounts::of(&Counts::sum([counters].into_iter())),
+            calls,
+            time,
+            busy: counters.activity.busy_time(),
+        };
+        let name = counters
+            .alerts
+            .subject()
+            .handler
+            .clone()
+            .unwrap_or_default();
+        let handlers = all.entry(consumer.to_owned()).or_default();
+        handlers.entry(name).or_default().add(&totals);
+    }
+    all
 }

@@ -3,12 +3,12 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Parser, Subcommand};
-use inbox_runtime::admin::{DeadLetterReason, Filter};
+use inbox_runtime::admin::{DeadLetterReason, Filter, WaitingState};
 use inbox_runtime::config::parse_duration;
 use inbox_runtime::schema::Tables;
 
 use crate::moment::Moment;
-use crate::queries::OUTBOX_STATES;
+use crate::queries::{OUTBOX_STATES, waiting_state};
 
 /// Inspects and repairs an inbox through its database. Start with `inbox status`.
 #[derive(Debug, Parser)]
@@ -109,7 +109,7 @@ pub(super) enum CliCommand {
     /// Inspect, retry and dead-letter messages that are waiting in the database
     #[command(subcommand)]
     Waiting(Waiting),
-    /// List and unblock ordering keys that are blocked by a dead letter
+    /// List and unblock ordering keys that are blocked by a failed message
     #[command(subcommand)]
     Blocked(Blocked),
     /// List and replay processed messages (stored mode only)
@@ -275,10 +275,10 @@ pub(super) struct Target {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Waiting {
-    /// List waiting messages by consumer: new ones, then retries, each by due time
+    /// List waiting messages: those that block their ordering keys, then new ones and retries by due time
     List {
         #[command(flatten)]
-        filter: MessageFilter,
+        filter: WaitingFilter,
         #[command(flatten)]
         limit: Limit,
     },
@@ -294,7 +294,7 @@ pub(super) enum Waiting {
         #[command(flatten)]
         target: IdsOrAll,
         #[command(flatten)]
-        filter: MessageFilter,
+        filter: WaitingFilter,
     },
     /// Move the messages that wait for a handler that was moved or renamed
     #[command(group = clap::ArgGroup::new("to").required(true).multiple(true))]
@@ -325,13 +325,13 @@ pub(super) enum Blocked {
     /// List blocked ordering keys, and the message that blocks each one (its head)
     List {
         #[command(flatten)]
-        filter: MessageFilter,
+        filter: KeyFilter,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Retry heads, and then run the messages that they were blocking
+    /// Retry dead heads, and then run the messages that they were blocking
     Resume(Ids),
-    /// Unblock ordering keys without running their heads
+    /// Unblock ordering keys without running their dead heads
     Skip(Ids),
 }
 
@@ -502,6 +502,24 @@ pub(super) struct DeadLetterFilter {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct KeyFilter {
+    #[command(flatten)]
+    messages: MessageFilter,
+    /// Filter by ordering key
+    #[arg(long)]
+    key: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct WaitingFilter {
+    #[command(flatten)]
+    keys: KeyFilter,
+    /// Filter by state: due, delayed, scheduled, queued or blocked
+    #[arg(long, value_parser = waiting_state)]
+    state: Option<WaitingState>,
+}
+
+#[derive(Debug, Args)]
 pub(super) struct StoredFilter {
     #[command(flatten)]
     messages: MessageFilter,
@@ -561,6 +579,20 @@ impl DeadLetterFilter {
             filter = filter.reason(reason);
         }
         in_period(filter, self.since, self.until, now)
+    }
+}
+
+impl KeyFilter {
+    pub(super) fn build(self, now: SystemTime) -> Filter {
+        let filter = self.messages.build(now);
+        self.key.into_iter().fold(filter, Filter::ordering_key)
+    }
+}
+
+impl WaitingFilter {
+    pub(super) fn build(self, now: SystemTime) -> Filter {
+        let filter = self.keys.build(now);
+        self.state.into_iter().fold(filter, Filter::waiting_state)
     }
 }
 

@@ -227,8 +227,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 let filter = filter.build(now).limit(limit.limit);
                 let blocked = admin.messages().blocked(&filter).await?.entries;
                 output.list("blocked", &blocked, &tables::blocked(&blocked));
-                if !blocked.is_empty() {
-                    output.print("To unblock a key, run `inbox blocked resume HEAD` or `inbox blocked skip HEAD`.");
+                if blocked.iter().any(|key| !key.is_retrying) {
+                    output.print("For a dead head, run `inbox blocked resume HEAD` or `inbox blocked skip HEAD`.");
+                }
+                if blocked.iter().any(|key| key.is_retrying) {
+                    output.print("For a retrying head, run `inbox waiting retry HEAD` or `inbox waiting dead-letter HEAD`.");
                 }
                 return Ok(true);
             }

@@ -100,6 +100,7 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
         output.print(&record(&Table::new("Last error", "", [row]), Some(width())));
     }
     let details = sections([
+        tables::handlers(&consumer),
         tables::sources(&status),
         timeline(&history),
         tables::causes(&causes),
@@ -159,32 +160,32 @@ fn timeline(history: &History) -> Table {
     Table::new("History (recent, and around process starts)", "", rows)
 }
 
-/// Names the installation, and lists the alerts.
+/// Starts with the most urgent alert, then names the installation, and lists all alerts.
 fn heading(status: &Status, when_none: &str, command: impl Fn(&Alert) -> Option<String>) -> String {
+    let installation = format!("Installation: {}", line(&status.installation));
+    let Some(worst) = status.alerts.first() else {
+        return format!("{when_none}\n{installation}\n");
+    };
     let mut alerts = grid(Some(width()));
     for alert in &status.alerts {
-        let age = format::alert_age(alert)
-            .map(|age| format!(" ({age})"))
-            .unwrap_or_default();
-        let hint = command(alert)
-            .map(|it| format!(", see `inbox {it}`"))
-            .unwrap_or_default();
-        alerts.add_row([
-            "-".to_owned(),
-            format!(
-                "{}{age}{hint}\n{}",
-                format::alert_title(alert),
-                line(&alert.to_string())
-            ),
-        ]);
+        let mut text = format::alert_title(alert);
+        text.extend(format::alert_age(alert).map(|age| format!(" ({age})")));
+        text.extend(command(alert).map(|it| format!(", see `inbox {it}`")));
+        if alert != worst {
+            text += &format!("\n{}", line(&alert.to_string()));
+        }
+        alerts.add_row(["-".to_owned(), text]);
     }
-    let summary = match status.alerts.is_empty() {
-        true => when_none.to_owned(),
-        false => format!("Needs attention\n{}", alerts.trim_fmt()),
-    };
+    // A script gets it as one line.
+    let mut headline = grid(terminal_width());
+    headline.add_row([format::headline(worst)]);
+    headline
+        .column_iter_mut()
+        .for_each(|it| _ = it.set_padding((0, 0)));
     format!(
-        "Installation: {}\n\n{summary}\n",
-        line(&status.installation)
+        "{}\n{installation}\n\nNeeds attention\n{}\n",
+        headline.trim_fmt(),
+        alerts.trim_fmt()
     )
 }
 

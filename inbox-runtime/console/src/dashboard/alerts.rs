@@ -113,6 +113,20 @@ pub(super) fn alerts(
     status: &Status,
     includes: impl Fn(&Alert) -> bool,
 ) -> Markup {
+    list(request, status, includes, None)
+}
+
+/// Lists all alerts, without repeating the detail of the first.
+pub(super) fn below_headline(request: &PageRequest<'_>, status: &Status) -> Markup {
+    list(request, status, |_| true, status.alerts.first())
+}
+
+fn list(
+    request: &PageRequest<'_>,
+    status: &Status,
+    includes: impl Fn(&Alert) -> bool,
+    headline: Option<&Alert>,
+) -> Markup {
     let mut counts = BTreeMap::new();
     let all = status.alerts.iter().filter(|alert| includes(alert));
     let (shown, hidden): (Vec<_>, Vec<_>) = all.partition(|alert| {
@@ -123,7 +137,7 @@ pub(super) fn alerts(
     html! {
         @if !shown.is_empty() {
             ul.alerts {
-                @for alert in shown { (item(request, status, alert)) }
+                @for alert in shown { (item(request, status, alert, Some(alert) == headline)) }
                 @if !hidden.is_empty() {
                     li { a href=(request.params.with("alerts", "all").link()) { (hidden.len()) " more of these kinds" } }
                 }
@@ -132,14 +146,14 @@ pub(super) fn alerts(
     }
 }
 
-fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert) -> Markup {
+fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert, is_headline: bool) -> Markup {
     html! {
         li {
             a href=(page_for(alert, status).link()) {
                 (alert_title(alert))
             }
             div.note {
-                (with_code(&line(&alert.to_string())))
+                @if is_headline { (line(&alert.processes.join(", "))) } @else { (with_code(&line(&alert.to_string()))) }
                 @if alert.kind == AlertKind::MessagesMissed {
                     (button_for(request, "Clear…", "clear-missed", alert.subject.source.as_deref()))
                 }

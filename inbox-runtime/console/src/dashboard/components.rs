@@ -74,8 +74,13 @@ fn table_in_form(
 ) -> Markup {
     let mut columns = Vec::from_iter(table.columns.iter().enumerate());
     columns.retain(|(number, _)| table.is_used(*number));
-    let is_long =
-        |column: &str| matches!(column, "failure" | "queue" | "value" | "action" | "result");
+    let is_long = |column: &str| {
+        matches!(
+            column,
+            "failure" | "queue" | "value" | "action" | "result" | "handler"
+        )
+    };
+    let has_code = |column: &str| matches!(column, "queue" | "failure" | "detail" | "result");
     let lasts = Vec::from_iter((0..table.rows.len()).map(last));
     let has_last = lasts.iter().any(|last| !last.0.is_empty());
     html! {
@@ -106,7 +111,7 @@ fn table_in_form(
                                         (Cell::Text(name), _) if *column == "consumer" && name != consumer_name("") => {
                                             a href=(Params::view("consumer").with("name", name).link()) { (value.truncated()) }
                                         }
-                                        (Cell::Text(_), _) if *column == "queue" => (with_code(&value.truncated())),
+                                        (Cell::Text(_), _) if has_code(column) => (with_code(&value.truncated())),
                                         _ => (cell(value, &value.truncated())),
                                     }
                                 }

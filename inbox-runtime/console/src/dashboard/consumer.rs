@@ -5,7 +5,7 @@ use inbox_runtime::admin::{Admin, ConsumerStatus, Filter, Period, Status};
 use maud::{Markup, html};
 
 use super::alerts::alerts;
-use super::components::{button_for, cell, record, section_if_any, table};
+use super::components::{button_for, cell, record, section_if_any, table, with_code};
 use super::plot::charts;
 use super::request::{PageError, PageRequest, Params};
 use crate::format::{line, lines, number, plural};
@@ -62,7 +62,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
     let consumer = status_of(&found, status);
     let status = &narrowed(status.clone(), name, &consumer);
     let (links, history) = (
-        links(admin, name).await?,
+        links(admin, status, name).await?,
         history(admin, request, name).await?,
     );
     let content = html! {
@@ -76,8 +76,9 @@ pub(super) async fn consumer<Db: InboxDatabase>(
             (links)
             @if let Some(error) = &consumer.last_error {
                 h2 { "Last error " span.note { (whole(&Cell::Time(error.at))) } }
-                pre.failure { (lines(&error.text)) }
+                pre.failure { (with_code(&lines(&error.text))) }
             }
+            (section_if_any(&tables::handlers(&consumer)))
             (history)
             (section_if_any(&tables::subscriptions(status, &consumer)))
             (section_if_any(&tables::sources(status)))
@@ -112,16 +113,26 @@ fn figures(consumer: &ConsumerStatus) -> Markup {
         div.tiles {
             @for (label, value) in figures {
                 div.tile.bad[matches!(value, Cell::State(_, false))] { strong { (value.to_text()) } " " (label) }
+                @if label == "backlog" && consumer.blocked > 0 {
+                    div.tile { strong { (Cell::Count(consumer.blocked).to_text()) } " blocked" }
+                }
             }
         }
     }
 }
 
 /// Links to the consumer's rows in the other views.
-async fn links<Db: InboxDatabase>(admin: &Admin<Db>, name: &str) -> Result<Markup, PageError> {
+async fn links<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    status: &Status,
+    name: &str,
+) -> Result<Markup, PageError> {
     let filter = Filter::new().consumer(name).limit(MAX_COUNT);
     let dead_letters = admin.dead_letters().count(&filter).await?;
-    let blocked = admin.messages().blocked(&filter).await?.entries.len() as u64;
+    let blocked = match status.unfinished.blocked_keys {
+        0 => 0,
+        _ => admin.messages().blocked(&filter).await?.entries.len() as u64,
+    };
     let waiting = admin.messages().waiting(&filter).await?.len() as u64;
     let counts = [
         (dead_letters, "dead letter", "dead-letters"),

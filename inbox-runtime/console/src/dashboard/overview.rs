@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, ProcessState, Status};
+use inbox_runtime::monitor::AlertKind;
 use maud::{Markup, html};
 
-use super::alerts::alerts;
-use super::components::{section, section_if_any, table};
+use super::alerts::below_headline;
+use super::components::{section, section_if_any, table, with_code};
 use super::frame::is_in_use;
 use super::request::{PageError, PageRequest, Params};
 use super::sparkline::{legend, sparkline};
-use crate::format::{counts_age, line};
+use crate::format::{counts_age, headline, line};
 use crate::table::Cell;
 use crate::tables;
 
@@ -30,11 +31,12 @@ pub(super) async fn overview<Db: InboxDatabase>(
         Vec::from_iter(status.consumers.values()),
     );
     let content = html! {
-        @if status.alerts.is_empty() {
-            h1.banner.good { "Nothing needs attention" }
-        } @else {
-            div.heading { h1 { "Needs attention" } }
-            (alerts(request, status, |_| true))
+        @match status.alerts.first() {
+            None => h1.banner.good { "Nothing needs attention" },
+            Some(worst) => {
+                h1.banner.bad { (with_code(&headline(worst))) }
+                (below_headline(request, status))
+            }
         }
         (tiles(status))
         p.note { (counts_age(status)) }
@@ -92,6 +94,10 @@ fn tiles(status: &Status) -> Markup {
             "system",
         ),
     ];
+    let has_blocked_alert = status
+        .alerts
+        .iter()
+        .any(|it| it.kind == AlertKind::BlockedKeys);
     let tile = |label, count, view, is_bad| {
         html! {
             a.tile.bad[is_bad] href=(Params::view(view).link()) { strong { (Cell::Count(count).to_text()) } " " (label) }
@@ -100,7 +106,10 @@ fn tiles(status: &Status) -> Markup {
     html! {
         div.tiles {
             @for (label, count, view) in figures { @if is_in_use(view, status) { (tile(label, count, view, false)) } }
-            @for (label, count, view) in problems { @if count > 0 { (tile(label, count, view, true)) } }
+            @for (label, count, view) in problems {
+                // A key that a retry blocks briefly is no problem.
+                @if count > 0 { (tile(label, count, view, view != "waiting" || has_blocked_alert)) }
+            }
         }
     }
 }

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use inbox_runtime::admin::{AdminError, DeadLetterState, Filter, Status, UnknownReason};
 
 use crate::moment::Moment;
+use crate::queries::waiting_state;
 
 /// Query parameters, overridden by those of a form. Empty values are dropped.
 #[derive(Clone, Default)]
@@ -84,6 +85,10 @@ impl Params {
                 "until" => filter.until(value.parse::<Moment>().map_err(invalid)?.resolve(now)),
                 "type" => filter.message_type(value),
                 "message_id" => filter.message_ids([value]),
+                "key" => filter.ordering_key(value),
+                "state" => filter.waiting_state(waiting_state(value).map_err(|why| {
+                    PageError(StatusCode::BAD_REQUEST, format!("`{name}`: {why}"))
+                })?),
                 "replayed" => filter.state(DeadLetterState::Replayed),
                 _ => filter,
             };

@@ -17,6 +17,7 @@ use inbox_runtime::admin::Admin;
 use maud::html;
 use tokio::net::TcpListener;
 
+use super::components::with_code;
 use super::frame::frame;
 use super::request::{PageError, PageRequest, Params};
 use super::security::{Token, is_loopback_host};
@@ -212,7 +213,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         };
         token.protect(response.unwrap_or_else(|PageError(status, message)| {
             let content = html! {
-                div.banner.bad role="alert" { h1 { "Request failed" } p { (line(&message)) } }
+                div.banner.bad role="alert" { h1 { "Request failed" } p { (with_code(&line(&message))) } }
                 p { a href=(page_request.params.without("done").link()) { "Go back" } }
             };
             (

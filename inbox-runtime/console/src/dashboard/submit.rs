@@ -128,6 +128,8 @@ fn message_action(form: &Params) -> Result<Action, PageError> {
         "discard" => RowAction::Discard,
         "forget" => RowAction::Forget,
         "retry-now" => RowAction::RetryNow(form.filter()?.into()),
+        // The page's filter by state is not about the heads.
+        "retry-head" => RowAction::RetryNow(Box::default()),
         "dead-letter" => RowAction::DeadLetter,
         "resume" => RowAction::Resume,
         "skip" => RowAction::Skip,

@@ -6,7 +6,7 @@ use inbox_runtime::{Envelope, InboxDatabase};
 use maud::{Markup, html};
 
 use super::alerts::resolved_here;
-use super::components::{button, record, section_if_any, selectable, table};
+use super::components::{button, record, section_if_any, selectable, table, with_code};
 use super::consumer::{consumer, consumers};
 use super::find::find;
 use super::frame::frame;
@@ -37,7 +37,15 @@ const DEAD_LETTER_FIELDS: &[&str] = &[
     "cause",
     "replayed",
 ];
-const WAITING_FIELDS: &[&str] = &["consumer", "tenant", "message_id", "since", "until"];
+const WAITING_FIELDS: &[&str] = &[
+    "consumer",
+    "tenant",
+    "state",
+    "key",
+    "message_id",
+    "since",
+    "until",
+];
 const SENT_FIELDS: &[&str] = &["destination", "tenant", "since", "until"];
 
 type View = Result<(String, Markup), PageError>;
@@ -86,7 +94,7 @@ pub(super) async fn show<Db: InboxDatabase>(
         }
         @match status {
             Ok(status) => { @if is_list { (resolved_here(request, status)) } }
-            Err(error) => p.banner.bad role="alert" { "Alerts and backlogs are unknown: " (line(&error.1)) },
+            Err(error) => p.banner.bad role="alert" { "Alerts and backlogs are unknown: " (with_code(&line(&error.1))) },
         }
         (content)
     };
@@ -129,7 +137,7 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
                 (button(request, "Discard all…", "discard-all", None))
             }
         }
-        @if let Some(cause) = &cause { p { "Cause: " strong { (format::line(cause)) } } }
+        @if let Some(cause) = &cause { p { "Cause: " strong { (with_code(&line(cause))) } } }
         (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
         (selectable(request, "letters", actions, &list, Some(("id", "dead-letters")), |_| html! {}))
         p.pages {
@@ -197,6 +205,15 @@ fn filter_fields(params: &Params, fields: &[&str], has_tenants: bool) -> Markup 
                         }
                     }
                 },
+                "state" => label {
+                    (name)
+                    select name=(name) {
+                        option value="" { "any" }
+                        @for state in WaitingState::ALL {
+                            option selected[value == Some(state.as_str())] { (state.as_str()) }
+                        }
+                    }
+                },
                 _ => label { (name.replace('_', " ")) input name=(name) value=[value]; },
             }
         }
@@ -229,8 +246,8 @@ async fn dead_letter<Db: InboxDatabase>(
         }
         (record(&tables::dead_letter(entry, is_processed)))
         h2 { "Failure" }
-        pre.failure { (lines(&entry.failure)) }
-        @if entry.is_open() { p.note { (tables::remedy(entry)) } }
+        pre.failure { (with_code(&lines(&entry.failure))) }
+        @if entry.is_open() { p.note { (with_code(tables::remedy(entry))) } }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&envelope)) }
         (section_if_any(&tables::headers(&envelope)))
@@ -240,8 +257,9 @@ async fn dead_letter<Db: InboxDatabase>(
 
 async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
     let (messages, filter) = (admin.messages(), request.params.filter()?);
-    let waiting = messages.waiting(&filter.clone().limit(ROWS)).await?;
-    let blocked = messages.blocked(&paged(filter, request)?).await?;
+    let waiting = messages.waiting(&filter.limit(ROWS)).await?;
+    let of_keys = request.params.without("state").filter()?;
+    let blocked = messages.blocked(&paged(of_keys, request)?).await?;
     let (delayed, heads) = (tables::waiting(&waiting), tables::blocked(&blocked.entries));
     let has_tenants = delayed.columns.contains(&"tenant") || heads.columns.contains(&"tenant");
     let content = html! {
@@ -254,15 +272,19 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
             h2 { (heads.title) }
             @let actions = [("Resume selected", "resume"), ("Skip selected…", "skip")];
             (selectable(request, "keys", &actions, &heads, Some(("dead letter", "dead-letters")), |row| {
-                let head = Some(blocked.entries[row].head.into());
-                html! { (button(request, "Resume", "resume", head)) (button(request, "Skip…", "skip", head)) }
+                let key = &blocked.entries[row];
+                let buttons = match key.is_retrying {
+                    true => [("Retry now", "retry-head"), ("Dead-letter…", "dead-letter")],
+                    false => [("Resume", "resume"), ("Skip…", "skip")],
+                };
+                html! { @for (label, action) in buttons { (button(request, label, action, Some(key.head.into()))) } }
             }))
             @if let Some(next) = blocked.next { p.pages { a href=(request.params.without("done").with("after", next).link()) { "More" } } }
             h2 { "Messages" }
         }
         @let actions = [("Retry selected", "retry-now"), ("Dead-letter selected…", "dead-letter")];
         (selectable(request, "messages", &actions, &delayed, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
-        @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ", by consumer, with new messages before retries." } }
+        @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ": those that block their keys, then new messages, then retries." } }
     };
     Ok(("Waiting".to_owned(), content))
 }
@@ -281,10 +303,10 @@ async fn waiting_message<Db: InboxDatabase>(
             (button(request, "Dead-letter…", "dead-letter", Some(id)))
         }
         (record(&tables::waiting_message(&message)))
-        p.note { (tables::why_waiting(entry)) }
+        p.note { (with_code(tables::why_waiting(entry))) }
         @if let Some(failure) = &entry.failure {
             h2 { "Last failure" }
-            pre.failure { (lines(failure)) }
+            pre.failure { (with_code(&lines(failure))) }
         }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&message.envelope)) }

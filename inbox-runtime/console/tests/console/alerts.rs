@@ -115,16 +115,17 @@ on_each_database_tiered!(
         for (message, alert) in [
             (
                 "ok-4",
-                "`invoices` will block its ordering key for more than 1 hour",
+                "`invoices` will hold up its ordering key for more than 1 hour",
             ),
             (
                 "slow-2",
-                "`invoices` has been failing or postponed for more than 1 hour",
+                "`invoices` has been failing or postponed for more than 1 hour; last error of message ID: the bank is down",
             ),
         ] {
             let id = incident
                 .id(&format!("inbox_messages WHERE message_id = '{message}'"))
                 .await;
+            let alert = alert.replace("ID", &id.to_string());
             until_alerts(pool, 1, &format!("{alert}; run `inbox waiting show {id}`")).await;
         }
 

@@ -16,5 +16,6 @@ mod scripts;
 mod tenants;
 
 mod slow {
+    mod headlines;
     mod tls;
 }

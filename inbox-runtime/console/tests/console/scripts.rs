@@ -171,7 +171,10 @@ async fn two_commands_of_100_columns_explain_a_stuck_key() {
     let incident = Incident::<Postgres>::new().await;
     let url = &incident.sandbox.url;
     let status = inbox(url, "status", 1).await;
-    assert!(status.starts_with("Installation: "), "{status}");
+    assert!(
+        status.starts_with("The consumer `invoices` has 2 ordering keys blocked"),
+        "{status}"
+    );
     assert!(status.contains("blocked keys: invoices (for "), "{status}");
     assert!(
         status.contains("), see `inbox consumers show invoices`"),
@@ -183,7 +186,7 @@ async fn two_commands_of_100_columns_explain_a_stuck_key() {
     let page = inbox(url, "consumers show invoices", 0).await;
     assert!(page.contains("bad-2") && page.contains("closed"), "{page}");
     assert!(!page.contains("dead letters: billing"), "{page}");
-    for line in status.lines().skip(1).chain(page.lines().skip(1)) {
+    for line in status.lines().skip(2).chain(page.lines().skip(2)) {
         assert!(line.chars().count() <= 100, "{line}");
     }
     inbox(url, "consumers show nobody", 2).await;

@@ -13,7 +13,16 @@ use crate::db::{
 pub use replay::ReplayReport;
 
 /// The filter conditions that select waiting messages.
-const WAITING: &[&str] = &["consumer", "tenant", "message_ids", "since", "until", "id"];
+const WAITING: &[&str] = &[
+    "consumer",
+    "tenant",
+    "message_ids",
+    "ordering_key",
+    "waiting_state",
+    "since",
+    "until",
+    "id",
+];
 
 /// The filter conditions that select processed or dead stored messages.
 const STORED: &[&str] = &[
@@ -29,10 +38,12 @@ const STORED: &[&str] = &[
 /// A handle for managing the messages in `inbox_messages`. Created by [`Admin::messages`].
 ///
 /// - A **waiting** message is parked until its next attempt, or stored and not yet started.
-/// - In stored mode, a dead-lettered message **blocks** its ordering key. That message is called the key's *head*.
+/// - In stored mode, a message **blocks** its ordering key once it is dead-lettered, or while others wait for its
+///   retries. That message is called the key's *head*.
 /// - In stored mode, a **processed** message is kept for its retention period, so you can [replay](Self::replay) it.
 ///
-/// Each of these actions unblocks an ordering key:
+/// A head that is still retried is a waiting message, so [`retry_now`](Self::retry_now) and
+/// [`dead_letter`](Self::dead_letter) apply to it. After a dead one, each of these actions unblocks the key:
 ///
 /// | action | the head | its dead letter |
 /// |---|---|---|
@@ -55,7 +66,9 @@ const STORED: &[&str] = &[
 ///
 /// for key in admin.messages().blocked(&Filter::new().consumer("billing")).await?.entries {
 ///     println!("{} messages wait for {}", key.waiting, key.ordering_key);
-///     admin.messages().resume(key.head, "ada").await?;
+///     if !key.is_retrying {
+///         admin.messages().resume(key.head, "ada").await?;
+///     }
 /// }
 /// # Ok(()) }
 /// ```
@@ -77,10 +90,11 @@ impl<Db: InboxDatabase> Admin<Db> {
 impl<Db: InboxDatabase> Messages<Db> {
     /// Lists waiting messages by consumer.
     ///
-    /// A consumer's new messages come before its retries and replays, and both are sorted by due time. Messages that
-    /// are behind another message come last.
+    /// The heads that [block](Self::blocked) their keys come first. Then a consumer's new messages come before its
+    /// retries and replays, and both are sorted by due time. Messages that are behind another message come last.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until`, `id` and `limit`.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `ordering_key`, `waiting_state`, `since`, `until`, `id`
+    /// and `limit`.
     ///
     /// # Errors
     ///
@@ -153,7 +167,7 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Counts the messages that [`retry_now`](Self::retry_now) would make due.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until` and `id`.
+    /// The filter supports the same conditions as [`waiting`](Self::waiting), except `limit`.
     ///
     /// # Errors
     ///
@@ -168,8 +182,8 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Makes waiting messages due immediately, and returns how many were changed.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until` and `id`. `progress` is called after
-    /// each batch.
+    /// The filter supports the same conditions as [`waiting`](Self::waiting), except `limit`. `progress` is called
+    /// after each batch.
     ///
     /// A message that is scheduled with `not_before` keeps waiting, unless you select it by `id`. A message never
     /// overtakes an earlier one with the same ordering key, so run or [dead-letter](Self::dead_letter) that one first.
@@ -290,7 +304,8 @@ impl<Db: InboxDatabase> Messages<Db> {
 
     /// Returns one page of blocked ordering keys, oldest head first.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `since`, `until`, `after` and `limit`.
+    /// The filter supports `consumer`, `tenant`, `message_ids`, `ordering_key`, `since`, `until`, `after` and `limit`.
+    /// Only the first 100,000 retries that match it are searched for retrying heads.
     ///
     /// # Errors
     ///
@@ -303,6 +318,7 @@ impl<Db: InboxDatabase> Messages<Db> {
                 "consumer",
                 "tenant",
                 "message_ids",
+                "ordering_key",
                 "since",
                 "until",
                 "after",
@@ -327,8 +343,9 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, and [`AdminError::NoDeadLetter`] if it has no
-    /// open dead letter. Also returns the errors of [`DeadLetters::replay`](super::DeadLetters::replay).
+    /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, [`AdminError::StillRetrying`] if it is not
+    /// dead, and [`AdminError::NoDeadLetter`] if it has no open dead letter. Also returns the errors of
+    /// [`DeadLetters::replay`](super::DeadLetters::replay).
     pub async fn resume(
         &self,
         head: impl Into<WaitingId>,
@@ -336,7 +353,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     ) -> Result<ReplayOutcome, AdminError> {
         let WaitingId(head) = head.into();
         let work = async {
-            let letter = self.blocked_by(head).await?.dead_letter;
+            let letter = self.stopped_by(head).await?.dead_letter;
             let letter = letter.ok_or(AdminError::NoDeadLetter { head })?;
             self.admin
                 .dead_letters()
@@ -358,12 +375,12 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, so calling this twice never skips a second
-    /// message. Also returns an error if a statement fails.
+    /// message. Also returns [`AdminError::StillRetrying`], or an error if a statement fails.
     pub async fn skip(&self, head: impl Into<WaitingId>, by: &str) -> Result<(), AdminError> {
         let WaitingId(head) = head.into();
         let work = async {
             let (key, subject) = (
-                &self.blocked_by(head).await?,
+                &self.stopped_by(head).await?,
                 &format!("stored message {head}"),
             );
             let skipping = self.admin.with_session(subject, |session, _| {
@@ -406,6 +423,13 @@ impl<Db: InboxDatabase> Messages<Db> {
         found
             .filter(|key| key.head.0 == head)
             .ok_or(AdminError::NotBlocked { head })
+    }
+
+    async fn stopped_by(&self, head: i64) -> Result<BlockedKey, AdminError> {
+        match self.blocked_by(head).await? {
+            key if key.is_retrying => Err(AdminError::StillRetrying { head }),
+            key => Ok(key),
+        }
     }
 
     /// Lists processed stored messages, newest first.

@@ -148,9 +148,15 @@ impl RabbitMqPublisher {
         if let Ok(sent) = tokio::time::timeout(limit, sending).await {
             return sent;
         }
-        // A server that is low on memory or disk space would block a new connection too, and not close the old one.
-        if let Some(pool) = used.filter(|pool| !pool.connection.status().blocked()) {
-            pool.has_timed_out.store(true, Relaxed);
+        match used {
+            // The server would block a new connection too, and not close the old one.
+            Some(pool) if pool.connection.status().blocked() => {
+                return Err(
+                    "the server blocks publishers, because of its memory or disk alarm".into(),
+                );
+            }
+            Some(pool) => pool.has_timed_out.store(true, Relaxed),
+            None => {}
         }
         Err(format!("the server did not confirm it within {limit:?}").into())
     }

@@ -2,8 +2,8 @@
 //!
 //! One process counts for all, and publishes the result as a report. That may be old, so no safety check uses it.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
@@ -15,8 +15,9 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::tables::dead_letters::ALL_OPEN_LETTERS;
 use crate::db::tables::outbox::{OutboxRows, OutboxSize};
 use crate::db::tables::reports::Report;
+use crate::db::tables::stored::heads::{followers, select_retrying};
 use crate::db::tables::stored::{Stalled, StoredRows};
-use crate::db::values::status::MessageStatus::{Pending, Stopped, Waiting};
+use crate::db::values::status::MessageStatus::{Pending, Processing, Stopped, Waiting};
 use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER};
 
 const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
@@ -47,7 +48,7 @@ pub struct Unfinished {
     /// How long the oldest waiting message has been overdue or failing.
     #[serde(with = "crate::serde_time")]
     pub oldest_waiting: Duration,
-    /// Ordering keys that are blocked by a dead letter.
+    /// Ordering keys whose first message is a dead letter, or keeps others waiting while it is retried.
     pub blocked_keys: u64,
     /// Unsent outbox messages.
     pub outbox: OutboxSize,
@@ -60,6 +61,21 @@ pub(crate) struct Tally {
     pub(crate) count: u64,
     /// When the first of them entered that state.
     pub(crate) since: SystemTime,
+    /// The id of a row in the largest group of them. Alerts quote its error, which a report must not keep.
+    pub(crate) example: i64,
+    /// The size of that group.
+    pub(crate) alike: u64,
+}
+
+/// One consumer's messages in the database, apart from the delayed and scheduled ones.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct StoredBacklog {
+    /// The messages that only wait for their turn.
+    pub(crate) due: u64,
+    /// The messages that a process has leased.
+    pub(crate) running: u64,
+    /// The messages behind the heads of blocked keys.
+    pub(crate) blocked: u64,
 }
 
 /// Everything that the status and the gauges say about unfinished rows.
@@ -70,10 +86,13 @@ pub(crate) struct RowCounts {
     /// The age at which newer counts are overdue, so that readers count for themselves.
     pub(crate) lifetime: Duration,
     pub(crate) unfinished: Unfinished,
-    /// The messages that only wait for their turn, for each recorded consumer that may have any.
-    pub(crate) due: IndexMap<String, u64>,
+    /// One for each recorded consumer that may have any such messages.
+    pub(crate) backlogs: IndexMap<String, StoredBacklog>,
+    /// Grouped by cause.
     pub(crate) dead_letters: Vec<Tally>,
-    pub(crate) blocked_keys: Vec<Tally>,
+    /// The heads of the blocked keys.
+    pub(crate) dead_heads: Vec<Tally>,
+    pub(crate) retrying_heads: Vec<Tally>,
     /// One for each consumer that has pending messages.
     pub(crate) stalled: Vec<Stalled>,
 }
@@ -94,12 +113,19 @@ impl RowCounts {
         }
         let (tables, counted_at) = (Db::table_names(statements), Db::now(conn).await?);
         let open = format!("{} WHERE {ALL_OPEN_LETTERS}", tables.dead_letters);
-        let dead_letters = tally::<Db>(conn, "last_failed_at", &open).await?;
+        let dead_letters = tally::<Db>(conn, "last_failed_at", "cause", &open).await?;
         // `next_attempt_at` is set together with the status.
         let stopped = format!("{} WHERE status = {Stopped}", tables.messages);
-        let blocked_keys = tally::<Db>(conn, "next_attempt_at", &stopped).await?;
+        let dead_heads = tally::<Db>(conn, "next_attempt_at", "status", &stopped).await?;
         let (waiting, oldest_waiting) = waiting::<Db>(conn, tables).await?;
         let stalled = StoredRows::<Db>::new(conn, statements).stalled().await?;
+        let (mut backlogs, mut retrying_heads) = (IndexMap::new(), Vec::new());
+        for consumer in active_consumers::<Db>(conn, tables, &stalled, &dead_heads).await? {
+            let (backlog, retrying) = backlog::<Db>(conn, tables, &consumer).await?;
+            backlogs.insert(consumer, backlog);
+            retrying_heads.extend(retrying);
+        }
+        let heads = dead_heads.iter().chain(&retrying_heads);
         Ok(Self {
             counted_at,
             lifetime: Duration::ZERO,
@@ -107,12 +133,13 @@ impl RowCounts {
                 dead_letters: dead_letters.iter().map(|it| it.count).sum(),
                 waiting,
                 oldest_waiting,
-                blocked_keys: blocked_keys.iter().map(|it| it.count).sum(),
+                blocked_keys: MAX_COUNT.min(heads.map(|it| it.count).sum()),
                 outbox: OutboxRows::<Db>::new(conn, statements).size().await?,
             },
-            due: due::<Db>(conn, tables, &stalled).await?,
+            backlogs,
             dead_letters,
-            blocked_keys,
+            dead_heads,
+            retrying_heads,
             stalled,
         })
     }
@@ -124,27 +151,43 @@ impl RowCounts {
     }
 }
 
-/// Counts each consumer's `rows`, which is the SQL that follows FROM.
+/// Counts each consumer's `rows`, which is the SQL that follows FROM, in groups by the column `group`.
 async fn tally<Db: Dialect>(
     conn: &mut Db::Connection,
     time: &str,
+    group: &str,
     rows: &str,
 ) -> sqlx::Result<Vec<Tally>> {
     let select = format!(
-        "SELECT consumer_name, count(*) AS found, {} AS earliest \
-         FROM (SELECT consumer_name, {time} AS since FROM {rows} LIMIT {MAX_COUNT}) AS sample GROUP BY consumer_name",
-        Db::epoch_microseconds("min(since)")
+        "SELECT consumer_name, count(*) AS found, min(id) AS example, {} AS earliest \
+         FROM (SELECT id, consumer_name, {group}, {time} AS since FROM {rows} LIMIT {MAX_COUNT}) AS sample \
+         GROUP BY consumer_name, {group} ORDER BY found DESC, example",
+        earliest::<Db>()
     );
-    let rows = all_rows::<Db>(conn, select).await?;
-    let tallies = rows.iter().map(|row| {
-        Ok(Tally {
-            consumer: row.optional_text("consumer_name")?,
-            count: row.integer("found")?,
-            // A report cannot hold an earlier time.
-            since: row.time("earliest")?.max(UNIX_EPOCH),
-        })
-    });
-    tallies.collect()
+    let mut tallies = BTreeMap::new();
+    for row in all_rows::<Db>(conn, select).await? {
+        let (consumer, since) = (row.optional_text("consumer_name")?, row.time("earliest")?);
+        let alike = row.integer("found")?;
+        let tally = tallies.entry(consumer.clone()).or_insert(Tally {
+            consumer,
+            count: 0,
+            since,
+            example: row.integer("example")?,
+            alike,
+        });
+        tally.count += alike;
+        tally.since = tally.since.min(since);
+    }
+    Ok(tallies.into_values().collect())
+}
+
+/// Returns the minimum of the column `since` in microseconds. A report cannot hold a time before 1970, or an infinite
+/// one.
+fn earliest<Db: Dialect>() -> String {
+    format!(
+        "CASE WHEN min(since) BETWEEN '1970-01-02' AND '9999-01-01' THEN {} END",
+        Db::epoch_microseconds("min(since)")
+    )
 }
 
 /// Returns the number of waiting messages, and how long the oldest has waited.
@@ -182,14 +225,16 @@ async fn waiting<Db: Dialect>(
     ))
 }
 
-/// Counts the due messages of the recorded consumers that have `pending` or claimed rows. Others cost no statement.
-async fn due<Db: Dialect>(
+/// Returns the recorded consumers that have `pending`, claimed or `stopped` rows. Others cost no statement.
+async fn active_consumers<Db: Dialect>(
     conn: &mut Db::Connection,
     tables: &TableNames,
     pending: &[Stalled],
-) -> sqlx::Result<IndexMap<String, u64>> {
-    let (mut active, mut due) = (BTreeSet::new(), IndexMap::new());
+    stopped: &[Tally],
+) -> sqlx::Result<Vec<String>> {
+    let (mut active, mut recorded) = (BTreeSet::new(), Vec::new());
     active.extend(pending.iter().map(|it| it.consumer.clone()));
+    active.extend(stopped.iter().filter_map(|it| it.consumer.clone()));
     let claimed = format!(
         "SELECT DISTINCT consumer_name FROM ({}) AS claimed",
         select_claimed(&tables.messages)
@@ -197,57 +242,90 @@ async fn due<Db: Dialect>(
     for row in all_rows::<Db>(conn, claimed).await? {
         active.insert(row.text(0)?);
     }
-    if active.is_empty() {
-        return Ok(due);
-    }
-    let recorded = format!("SELECT consumer_name FROM {}", tables.consumers);
-    for row in all_rows::<Db>(conn, recorded).await? {
-        if let Some(consumer) = active.take(&row.text(0)?) {
-            let select = select_due::<Db>(&tables.messages, &consumer);
-            let count = one_row::<Db>(conn, select).await?.integer(0)?;
-            due.insert(consumer, MAX_COUNT.min(count));
+    if !active.is_empty() {
+        let select = format!("SELECT consumer_name FROM {}", tables.consumers);
+        for row in all_rows::<Db>(conn, select).await? {
+            recorded.extend(active.take(&row.text(0)?));
         }
     }
-    Ok(due)
+    Ok(recorded)
+}
+
+/// Counts one consumer's backlog, and its heads that block their keys while they are retried.
+async fn backlog<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    consumer: &str,
+) -> sqlx::Result<(StoredBacklog, Option<Tally>)> {
+    let name = Db::text_literal(consumer);
+    let moving = one_row::<Db>(conn, select_moving::<Db>(&tables.messages, &name)).await?;
+    let blocked = one_row::<Db>(conn, select_blocked::<Db>(tables, &name)).await?;
+    let backlog = StoredBacklog {
+        due: MAX_COUNT.min(moving.integer("due_rows")?),
+        running: moving.integer("running_rows")?,
+        blocked: blocked.integer("blocked_rows")?,
+    };
+    let count = blocked.integer("found")?;
+    let retrying = Tally {
+        consumer: Some(consumer.to_owned()),
+        count,
+        since: blocked.time("earliest")?,
+        example: blocked.integer("example")?,
+        alike: count,
+    };
+    Ok((backlog, (count > 0).then_some(retrying)))
 }
 
 fn select_claimed(table: &str) -> String {
     format!(
-        "SELECT consumer_name, ordering_key FROM {table} WHERE {IS_CLAIMED} ORDER BY claimed_at LIMIT {MAX_COUNT}"
+        "SELECT consumer_name, status, ordering_key, delayed_since FROM {table} WHERE {IS_CLAIMED} \
+         ORDER BY claimed_at LIMIT {MAX_COUNT}"
     )
 }
 
-/// Counts the pending rows that are due, and the due rows of ordering keys that are moving.
+/// Counts the running rows, the pending rows that are due, and the due rows of ordering keys that are moving.
 ///
 /// The search starts from the heads, so it need not read the rows of a blocked or delayed key. A head that has just
-/// ended counts too, because a key with a fast handler spends much of its time in that state. Each ORDER BY selects
-/// an index: with only a LIMIT, the planner may prefer to scan the table.
-fn select_due<Db: Dialect>(table: &str, consumer: &str) -> String {
-    let is_ours = format!("consumer_name = {}", Db::text_literal(consumer));
+/// ended counts too, because a key with a fast handler spends much of its time in that state. A head that was delayed
+/// does not, or the backlog would jump at each of its retries. Each ORDER BY selects an index: with only a LIMIT, the
+/// planner may prefer to scan the table.
+fn select_moving<Db: Dialect>(table: &str, consumer: &str) -> String {
+    let is_ours = format!("consumer_name = {consumer}");
     let is_due = Db::is_reached("next_attempt_at", Db::CURRENT_TIME);
     let [new, retries] = [0, 1].map(|is_retry| {
         format!(
-            "SELECT * FROM (SELECT ordering_key FROM {table} WHERE status = {Pending} AND {is_ours} \
+            "SELECT * FROM (SELECT ordering_key, delayed_since FROM {table} WHERE status = {Pending} AND {is_ours} \
              AND is_retry = {is_retry} AND {is_due} ORDER BY next_attempt_at LIMIT {MAX_COUNT}) AS sample"
         )
     });
-    let of_key = format!("{table} WHERE {is_ours} AND ordering_key = moving_key AND {IS_NOT_OVER}");
-    // With a plain join, or with `=` on the status, PostgreSQL may choose a plan that reads other keys' rows.
-    let followers = match Db::HAS_LATERAL {
-        true => format!(
-            "LATERAL (SELECT next_attempt_at FROM {of_key} AND status >= {Waiting} \
-             ORDER BY status, id LIMIT {MAX_COUNT}) AS follower"
-        ),
-        false => format!("{of_key} AND status = {Waiting}"),
-    };
-    let claimed = select_claimed(table);
+    let (claimed, followers) = (
+        select_claimed(table),
+        followers::<Db>(table, consumer, MAX_COUNT),
+    );
     format!(
         "WITH due AS ({new} UNION ALL {retries}), \
          claimed AS ({claimed}), \
-         moving AS (SELECT ordering_key AS moving_key FROM due \
-             UNION SELECT ordering_key FROM claimed WHERE {is_ours}), \
+         moving AS (SELECT ordering_key AS head_key FROM due WHERE delayed_since IS NULL \
+             UNION SELECT ordering_key FROM claimed WHERE {is_ours} AND delayed_since IS NULL), \
          queued AS (SELECT next_attempt_at FROM moving CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
          SELECT count(*) + CASE WHEN count(*) < {MAX_COUNT} \
-             THEN (SELECT count(*) FROM queued WHERE {is_due}) ELSE 0 END FROM due"
+                 THEN (SELECT count(*) FROM queued WHERE {is_due}) ELSE 0 END AS due_rows, \
+             (SELECT count(*) FROM claimed WHERE {is_ours} AND status = {Processing}) AS running_rows FROM due"
+    )
+}
+
+/// Counts the retrying heads, and the rows behind those and the dead ones.
+fn select_blocked<Db: Dialect>(tables: &TableNames, consumer: &str) -> String {
+    let (table, is_ours) = (&tables.messages, format!(" AND consumer_name = {consumer}"));
+    format!(
+        "WITH retrying AS ({retrying}), \
+         blocking AS (SELECT head_key FROM retrying UNION ALL SELECT * FROM ( \
+             SELECT ordering_key FROM {table} WHERE status = {Stopped}{is_ours} LIMIT {MAX_COUNT}) AS dead), \
+         behind AS (SELECT next_attempt_at FROM blocking CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
+         SELECT count(*) AS found, {earliest} AS earliest, (SELECT count(*) FROM behind) AS blocked_rows, \
+             (SELECT id FROM retrying ORDER BY since LIMIT 1) AS example FROM retrying",
+        retrying = select_retrying(tables, &is_ours, MAX_COUNT),
+        followers = followers::<Db>(table, consumer, MAX_COUNT),
+        earliest = earliest::<Db>(),
     )
 }

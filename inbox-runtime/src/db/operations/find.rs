@@ -11,11 +11,12 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::tables::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants, with_local_messages};
 use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
-use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, WaitingState};
+use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, waiting_state};
 use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Processing, Stopped};
 use crate::db::values::status::OutboxStatus::Sent;
 use crate::db::values::status::{IS_OVER, IS_WAITING, MessageStatus};
 use crate::db::values::tenant::without_tenant;
+use crate::db::values::waiting_state::WaitingState;
 
 /// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
 ///
@@ -208,7 +209,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
 
     async fn messages(&mut self, condition: &str) -> sqlx::Result<()> {
         let (messages, letters) = (&self.tables.messages, &self.tables.dead_letters);
-        let why = WaitingState::expression::<Db>();
+        let why = waiting_state::<Db>(self.tables);
         let kind = format!("CASE WHEN {IS_WAITING} THEN {why} ELSE status END");
         let time =
             &format!("CASE WHEN status = {Processing} THEN claimed_at ELSE next_attempt_at END");
@@ -226,7 +227,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         // A replayed dead letter without a claim key waits in rows without an id.
         let from = &format!(
             "(SELECT letter.message_id, letter.tenant, queued.consumer_name, letter.message_type, queued.id, \
-                 queued.headers, status, claimed_at, next_attempt_at, not_before, last_error \
+                 queued.headers, ordering_key, status, claimed_at, next_attempt_at, not_before, last_error \
              FROM {letters} AS letter JOIN {messages} AS queued ON {IS_REPLAY_OF_LETTER}) AS unidentified"
         );
         self.add(Select {

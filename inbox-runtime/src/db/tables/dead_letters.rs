@@ -1,5 +1,7 @@
 //! The SQL of dead letters: store, list, replay and discard.
 
+use std::collections::BTreeMap;
+
 use inbox_core::__internal::StoredId;
 use inbox_core::MessageId;
 
@@ -7,8 +9,8 @@ use super::attempts;
 use super::claim::{BY_KEY, ClaimKey};
 use super::erase::HAS_PAYLOAD;
 use super::filter::{DeadLetterState, Filter};
-use crate::db::driver::dialect::{Dialect, as_micros, count_up_to};
-use crate::db::driver::query::{Query, Row};
+use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
+use crate::db::driver::query::{Query, Row, all_rows};
 use crate::db::driver::time::microseconds;
 use crate::db::values::content::Content;
 use crate::db::values::dead_letter::{
@@ -251,6 +253,21 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             })
         };
         select.all(self.conn).await?.iter().map(read).collect()
+    }
+
+    /// Returns the error of each of these entries.
+    pub(crate) async fn failures(self, ids: &[i64]) -> sqlx::Result<BTreeMap<i64, String>> {
+        if ids.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let ids = has_id(ids.iter().copied());
+        let select = format!("SELECT id, failure FROM {} WHERE {ids}", self.table);
+        let read = |row: &Row<Db>| Ok((row.integer("id")?, row.text("failure")?));
+        all_rows::<Db>(self.conn, select)
+            .await?
+            .iter()
+            .map(read)
+            .collect()
     }
 
     /// Returns the pattern of a cause, if an entry in any state has it.

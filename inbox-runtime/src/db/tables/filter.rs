@@ -9,6 +9,7 @@ use crate::db::driver::query::Query;
 use crate::db::driver::time::microseconds;
 use crate::db::values::dead_letter::DeadLetterReason;
 use crate::db::values::failure_text::storable;
+use crate::db::values::waiting_state::WaitingState;
 
 /// A filter with more message ids scans the table, because SQLite limits the depth of an expression.
 pub(in crate::db) const MAX_ID_RANGES: usize = 500;
@@ -41,6 +42,9 @@ pub struct Filter {
     /// Whether the ids already have their scopes. A bulk action resolves them once, because it removes its matches.
     pub(in crate::db) is_resolved: bool,
     pub(in crate::db) state: Option<DeadLetterState>,
+    pub(in crate::db) waiting_state: Option<WaitingState>,
+    /// The key, and the bounds of its stored forms with a tenant.
+    pub(in crate::db) ordering_key: Option<[String; 3]>,
     pub(in crate::db) since: Option<SystemTime>,
     pub(in crate::db) until: Option<SystemTime>,
     pub(in crate::db) as_of: Option<SystemTime>,
@@ -242,6 +246,35 @@ impl Filter {
     #[must_use]
     pub const fn state(mut self, state: DeadLetterState) -> Self {
         self.state = Some(state);
+        self
+    }
+
+    /// Selects the waiting messages in this state.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::{Filter, WaitingState};
+    /// let filter = Filter::new().waiting_state(WaitingState::Delayed);
+    /// ```
+    #[must_use]
+    pub const fn waiting_state(mut self, state: WaitingState) -> Self {
+        self.waiting_state = Some(state);
+        self
+    }
+
+    /// Selects the waiting messages or the blocked keys with this ordering key, as lists show it, in every tenant.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().consumer("billing").ordering_key("account-7");
+    /// ```
+    #[must_use]
+    pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
+        let key = as_stored(key);
+        self.ordering_key = Some(["", "\u{1f}", " "].map(|suffix| format!("{key}{suffix}")));
         self
     }
 
@@ -460,6 +493,12 @@ impl Filter {
         if let Some(name) = &self.tenant {
             conditions += &format!(" AND {} IN ({tenant})", bind(name));
         }
+        if let Some([key, from, until]) = &self.ordering_key {
+            let (key, from, until) = (bind(key), bind(from), bind(until));
+            let column = format!("ordering_key {}", Db::BYTE_ORDER);
+            conditions +=
+                &format!(" AND ({column} = {key} OR ({column} > {from} AND {column} < {until}))");
+        }
         if let Some(ids) = &self.message_ids {
             let parameters = list(ids.keys(), |id| bind(id));
             conditions += &format!(" AND {} IN ({parameters})", Db::PLAIN_ID);
@@ -492,6 +531,8 @@ impl Filter {
             message_ids,
             is_resolved: _,
             state,
+            waiting_state,
+            ordering_key,
             since,
             until,
             as_of,
@@ -515,12 +556,20 @@ impl Filter {
             ("message_ids", serde_json::json!(message_ids)),
             ("message_type", message_type.as_deref().into()),
             ("oldest_first", oldest_first.then_some(true).into()),
+            (
+                "ordering_key",
+                ordering_key.as_ref().map(|[key, ..]| &**key).into(),
+            ),
             ("reason", reason.map(DeadLetterReason::as_str).into()),
             ("since", time(since).into()),
             ("source", source.as_deref().into()),
             ("state", state.map(|state| format!("{state:?}")).into()),
             ("tenant", tenant.as_deref().into()),
             ("until", time(until).into()),
+            (
+                "waiting_state",
+                waiting_state.map(WaitingState::as_str).into(),
+            ),
         ];
         all.into_iter().filter(|(_, value)| !value.is_null())
     }

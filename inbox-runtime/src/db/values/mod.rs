@@ -10,3 +10,4 @@ pub(super) mod row_id;
 pub(super) mod status;
 pub(super) mod tenant;
 pub(super) mod unidentified;
+pub(super) mod waiting_state;

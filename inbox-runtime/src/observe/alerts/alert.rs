@@ -78,10 +78,13 @@ impl fmt::Display for Alert {
 ///
 /// An alert clears when its condition ends. A *fault* is an error that may affect only some messages, so other
 /// successes do not show that it has ended. It clears a minute after its last occurrence.
+///
+/// Kinds are ordered from the most to the least urgent, and a cause comes before its effects. That order may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AlertKind {
+    // Nothing is processed.
     /// The database is unreachable.
     DatabaseDown,
     /// The [Citus](crate::guide::citus) coordinator cannot reach a worker node. The detail names each such node.
@@ -92,83 +95,89 @@ pub enum AlertKind {
     StandbysBehind,
     /// A source is unreachable.
     SourceDown,
+    /// `Admin` found no running process for a consumer that ran in the last hour, or else none at all. After a
+    /// shutdown, a new process has six [report intervals](crate::InboxBuilder::report_interval) to take over.
+    NotRunning,
+
+    // Causes of the failures that follow.
+    /// Fault: a claim failed because of the schema, the privileges or the session's settings.
+    ClaimFailed,
+    /// Partitions with a consumer's claims were detached or removed.
+    PartitionsMissing,
+    /// Fault: a claim found no partition for its message's creation time.
+    ClaimWithoutPartition,
+    /// A consumer's claims are partitioned, but its handlers in this process have no `created_at`.
+    CreatedAtMissing,
+    /// Fault: a message could not be stored, parked or dead-lettered.
+    NotStored,
+    /// Fault: the database rejected a statement that leases waiting messages.
+    LeasingFailed,
+    /// Fault: the schema or the privileges do not match a handler's SQL.
+    SchemaMismatch,
+    /// Fault: an inbox table, such as the outbox, rejected a handler's write.
+    WriteRejected,
+    /// Fault: an argument of a handler could not be provided.
+    ArgumentMissing,
+    /// Fault: a message is waiting for its source's transform.
+    TransformFailed,
+    /// Fault: the database rejected a statement of the relay.
+    RelayFailed,
+
+    // Many messages are affected.
+    /// The [circuit breaker](crate::config::CircuitBreaker) of a handler or a source is open.
+    BreakerOpen,
     /// An ordered source is [held](crate::SourceConfig::max_hold) by a message whose transform keeps failing.
     SourceHeld,
+    /// At least ten of a handler's last 19 messages failed or were dead-lettered, or its last ten runs failed.
+    ///
+    /// Conflicts, outages and [`retry_after`](crate::HandlerError::retry_after) count only once they have lasted for a
+    /// minute, and postponements never do. The alert also clears 15 minutes after a failed attempt, or a minute after a
+    /// dead letter, if no other follows.
+    Failing,
     /// A source reported a [gap](crate::adapter::Gap), and no operator has [cleared](crate::admin::Admin::clear_missed)
     /// it.
     MessagesMissed,
-    /// The [circuit breaker](crate::config::CircuitBreaker) of a handler or a source is open.
-    BreakerOpen,
     /// An operator has [paused](crate::admin::Admin::pause) a consumer.
     Paused,
-    /// A handler failed ten times in a row, and has not processed or dead-lettered a message since.
-    ///
-    /// Conflicts, outages and [`retry_after`](crate::HandlerError::retry_after) count only once they have lasted for a
-    /// minute, and postponements never do. The alert also clears after 15 minutes without a failure.
-    Failing,
+    /// An outbox message has waited for a minute or more to be sent, or a resend is failing or has no relay.
+    OutboxBehind,
+    /// `Admin` found a consumer, or one of its message types, that only some of a queue's processes handle.
+    PartlyDeployed,
+    /// `Admin` found an overdue message that no running handler takes.
+    MessageUnmatched,
+    /// `Admin` found a consumer's ordering keys that are blocked by dead letters, or by a message that has been failing
+    /// for [too long](crate::InboxBuilder::behind_threshold).
+    BlockedKeys,
     /// A handler or a source had ten dead letters, each within a minute of the previous one. `Admin` lists
     /// [`DeadLetters`](Self::DeadLetters) instead.
     ManyDeadLetters,
+    /// `Admin` found a consumer whose backlog would take [too long](crate::InboxBuilder::behind_threshold) at its
+    /// current throughput.
+    Behind,
+
+    // Some messages are affected, or none yet.
+    /// `Admin` found a message that has been due for more than five minutes, in which its consumer has finished no
+    /// waiting message.
+    MessageOverdue,
+    /// Fault: a message keeps losing its connection in a handler.
+    ConnectionLost,
+    /// Fault: a dead letter is waiting for its hook.
+    HookFailed,
+    /// `Admin` found a message that has been failing or postponed for more than an hour.
+    MessageDelayed,
+    /// `Admin` found a message that will hold up its ordering key for more than an hour.
+    MessageBlocking,
     /// The outbox has dead letters.
     OutboxDeadLetters,
-    /// An outbox message has waited for a minute or more to be sent, or a resend is failing or has no relay.
-    OutboxBehind,
-    /// Partitions with a consumer's claims were detached or removed.
-    PartitionsMissing,
-    /// A consumer's partitions reach less than a day ahead.
-    PartitionsRunningOut,
-    /// A consumer's claims are partitioned, but its handlers in this process have no `created_at`.
-    CreatedAtMissing,
+    /// `Admin` found open dead letters of a consumer, or ones that have no consumer.
+    DeadLetters,
     /// A [background task](Subject::task) has failed at least three times in a row, and for five seconds. Waiting for
     /// a lock or the pool counts only after five minutes, and an outage of its server does not count.
     ///
     /// Only a success of the same task clears the alert.
     TaskFailing,
-
-    /// Fault: a claim failed because of the schema, the privileges or the session's settings.
-    ClaimFailed,
-    /// Fault: a claim found no partition for its message's creation time.
-    ClaimWithoutPartition,
-    /// Fault: a message could not be stored, parked or dead-lettered.
-    NotStored,
-    /// Fault: an argument of a handler could not be provided.
-    ArgumentMissing,
-    /// Fault: a message keeps losing its connection in a handler.
-    ConnectionLost,
-    /// Fault: the schema or the privileges do not match a handler's SQL.
-    SchemaMismatch,
-    /// Fault: an inbox table, such as the outbox, rejected a handler's write.
-    WriteRejected,
-    /// Fault: a dead letter is waiting for its hook.
-    HookFailed,
-    /// Fault: a message is waiting for its source's transform.
-    TransformFailed,
-    /// Fault: the database rejected a statement that leases waiting messages.
-    LeasingFailed,
-    /// Fault: the database rejected a statement of the relay.
-    RelayFailed,
-
-    /// `Admin` found no running process for a consumer that ran in the last hour, or else none at all. After a
-    /// shutdown, a new process has six [report intervals](crate::InboxBuilder::report_interval) to take over.
-    NotRunning,
-    /// `Admin` found a consumer whose backlog would take [too long](crate::InboxBuilder::behind_threshold) at its
-    /// current throughput.
-    Behind,
-    /// `Admin` found a consumer, or one of its message types, that only some of a queue's processes handle.
-    PartlyDeployed,
-    /// `Admin` found open dead letters of a consumer, or ones that have no consumer.
-    DeadLetters,
-    /// `Admin` found a consumer's ordering keys that are blocked by dead letters.
-    BlockedKeys,
-    /// `Admin` found an overdue message that no running handler takes.
-    MessageUnmatched,
-    /// `Admin` found a message that has been due for more than five minutes, in which its consumer has finished no
-    /// waiting message.
-    MessageOverdue,
-    /// `Admin` found a message that has been failing or postponed for more than an hour.
-    MessageDelayed,
-    /// `Admin` found a message that will block its ordering key for more than an hour.
-    MessageBlocking,
+    /// A consumer's partitions reach less than a day ahead.
+    PartitionsRunningOut,
     /// `Admin` found rows that expired more than an hour ago, and more than two
     /// [purge intervals](crate::config::PurgePolicy::interval) ago.
     PurgeBehind,

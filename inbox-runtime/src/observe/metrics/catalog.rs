@@ -40,7 +40,7 @@ catalog! {
     INCIDENTS "inbox.incidents" "Problems that did not count as an attempt.";
     LATENCY "inbox.latency" in Seconds "Time from publish to commit, if the broker reports a publish time.";
     DUPLICATE_AGE "inbox.duplicate.retention_used" "Age of a duplicate as a fraction of the retention period.";
-    STOPPED "inbox.consumer.stopped" "1 if the consumer is paused, its circuit breaker is open, or its last ten runs failed.";
+    STOPPED "inbox.consumer.stopped" "1 if the consumer is paused or failing, or its circuit breaker is open.";
     UTILIZATION "inbox.consumer.utilization" "How busy the consumer's workers were in the last second, from 0 to 1.";
     SOURCE_UP "inbox.source.up" "1 if the source is being consumed.";
     UNSETTLED "inbox.source.unsettled" "Unacknowledged deliveries. The source stops at its prefetch limit.";
@@ -48,13 +48,13 @@ catalog! {
     ATTENTION "inbox.needs_attention" "1 if the inbox has a health alert, or one of its consumers is behind.";
     SOURCE_BACKLOG "inbox.source.backlog" "The broker's count of waiting messages.";
     DUE "inbox.consumer.due" "Due messages in the database.";
-    BACKLOG "inbox.consumer.backlog" "Messages waiting in the consumer's sources, prefetched, or due.";
+    BACKLOG "inbox.consumer.backlog" "Messages waiting in the consumer's sources, prefetched, due or running.";
     CATCH_UP "inbox.consumer.catch_up" in Seconds "Estimated time until the backlog is gone. Infinite if it is not shrinking.";
     BEHIND "inbox.consumer.behind" "1 if the consumer is behind.";
     DEAD_LETTERS "inbox.dead_letters" "Dead letters that have not been replayed or discarded.";
     WAITING "inbox.waiting.messages" "Messages waiting in the database.";
     OLDEST "inbox.waiting.oldest" in Seconds "How long the oldest waiting message has waited.";
-    BLOCKED_KEYS "inbox.blocked_keys" "Ordering keys blocked by a dead letter.";
+    BLOCKED_KEYS "inbox.blocked_keys" "Ordering keys blocked by a dead letter or a retry.";
     OUTBOX "inbox.outbox.messages" "Unsent outbox messages.";
     OUTBOX_LAG "inbox.outbox.lag" in Seconds "Age of the oldest pending or waiting outbox message.";
     COUNTS_AGE "inbox.counts.age" in Seconds "Age of the counts of dead letters, waiting messages and the outbox.";

@@ -36,7 +36,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     message.history.has_counts = true;
     message.history.has_open_start = false;
 
-    handler.counters.count_failure(retry_after);
+    handler.counters.count_failure(attempts, retry_after);
     log_limited!(
         warn,
         (handler.spec.name, failure.pattern()),
@@ -49,7 +49,7 @@ pub(super) async fn count<Db: InboxDatabase>(
         failure = failure.as_str(),
         "the handler failed"
     );
-    // With little traffic, the alert for ten failures in a row never fires.
+    // With little traffic, the alert for ten failures never fires.
     if since_first >= ALERT_AFTER && retry_after.is_none() && handler.counters.alarm.try_acquire() {
         tracing::error!(
             consumer = %handler.consumer,

@@ -520,7 +520,10 @@ fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
     if letter.reason == DeadLetterReason::Collision {
         message.counters.count(Event::Collision);
     }
-    message.counters.activity.record_error(letter.text.as_str());
+    let has_failed_before = letter.reason == DeadLetterReason::AttemptsExhausted;
+    message
+        .counters
+        .record_dead_letter(letter.text.as_str(), has_failed_before);
     let ending = message.stored_row().map(|_| ending(message, letter.reason));
     log_dead_letter(letter, ending.map(|it| it == MessageStatus::Stopped));
 }

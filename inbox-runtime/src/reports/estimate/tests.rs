@@ -94,6 +94,21 @@ fn catching_up_uses_the_net_drain() {
 }
 
 #[test]
+fn only_successes_count_as_catching_up() {
+    let losing =
+        |dead| move |second| inline(busy(20_000 - second * 10, 10.0)).with_dead_letters(dead);
+    assert_eq!(after(60, losing(0.0)).1, In(seconds(1_940.0)));
+    assert_eq!(after(60, losing(5.0)).1, In(seconds(3_880.0)));
+    assert_eq!(after(60, losing(10.0)).1, NotCatchingUp);
+}
+
+#[test]
+fn long_jobs_are_a_backlog_but_are_not_behind() {
+    let load = inline(idle(0)).with_running(20);
+    assert_eq!((load.backlog(), after(600, |_| load).0), (Some(20), None));
+}
+
+#[test]
 fn a_burst_after_idleness_is_not_behind() {
     // The average rate takes a minute to reach the real one.
     let burst = |second: u64| match second.checked_sub(100) {

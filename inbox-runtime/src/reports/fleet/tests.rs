@@ -45,7 +45,15 @@ fn a_queue_is_counted_once_and_a_stale_count_is_unknown() {
         report(11, "billing", "removed", "`c` on x:1", 7),
         report(10, "audit", "events", "`d` on x:1", 7),
     ];
-    let due = IndexMap::from([("mail".to_owned(), 5), ("retired".to_owned(), 3)]);
+    let stored = |due, running, blocked| StoredBacklog {
+        due,
+        running,
+        blocked,
+    };
+    let due = IndexMap::from([
+        ("mail".to_owned(), stored(3, 2, 70)),
+        ("retired".to_owned(), stored(3, 0, 0)),
+    ]);
     let fleet = Fleet::new(&reports, &due, at(100));
     assert_eq!(
         Vec::from_iter(fleet.queues.keys()),

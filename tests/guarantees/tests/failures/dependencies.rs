@@ -40,7 +40,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_consumer_that_keeps_failing_raises_an_alert_until_its_next_success() {
+    async fn a_consumer_that_keeps_failing_raises_an_alert_until_most_messages_succeed() {
         let sandbox = Db::fresh(4).await;
         let ids: Vec<_> = (0..10).map(|n| format!("m-{n}")).collect();
         let script = ids
@@ -56,10 +56,14 @@ on_each_database_tiered!(
         let health = stage.monitor.health();
         assert!(health.is_ready() && health.needs_attention(), "{health:?}");
         assert_eq!(health.alerts.subjects(AlertKind::Failing), ["billing"]);
-        stage.deliver("new").await;
+        let new = Vec::from_iter((0..10).map(|n| format!("new-{n}")));
+        for id in &new {
+            assert!(stage.monitor.health().needs_attention());
+            stage.deliver(id).await;
+        }
         assert!(!stage.monitor.health().needs_attention());
         stage.stop().await;
-        sandbox.assert_stored_exactly(["new".to_owned()]).await;
+        sandbox.assert_stored_exactly(new).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database, order,
 };
-use inbox_runtime::admin::Period;
+use inbox_runtime::admin::{AdminError, Filter, Period, WaitingState};
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::{HandlerError, MessageId, Steps, Tx, inbox_handler};
 use sqlx::Postgres;
@@ -49,6 +49,90 @@ on_each_database!(
             let status = admin.status().await.unwrap();
             assert_eq!(status.consumers["billing"].due, expected, "{key}");
         }
+        let billing = &admin.status().await.unwrap().consumers["billing"];
+        // One message is running, and two wait behind a dead letter.
+        assert_eq!((billing.backlog, billing.blocked), (Some(expected + 1), 2));
+    }
+
+    #[tokio::test]
+    async fn counts_and_lists_agree_on_which_keys_are_blocked() {
+        let sandbox = Db::fresh(8).await;
+        let inbox = sandbox.inbox().report_interval(None);
+        inbox.register(idle::handler()).start().await.stop().await;
+        let (past, future) = (&Db::in_seconds(-5), &Db::in_seconds(3_600));
+        for (key, head, due_at, attempts, followers) in [
+            ("new", "pending", past, 0, 1),
+            ("postponed", "pending", future, 0, 1),
+            ("alone", "pending", future, 3, 0),
+            ("retrying", "pending", future, 3, 2),
+            ("running-again", "processing", future, 3, 1),
+            ("dead", "stopped", past, 0, 1),
+        ] {
+            let claimed_at = if head == "processing" { past } else { "NULL" };
+            let (is_retry, delayed_since) = if due_at == future {
+                (1, &**past)
+            } else {
+                (0, "NULL")
+            };
+            let mut rows =
+                format!("('{key}', '{head}', {due_at}, {claimed_at}, {is_retry}, {delayed_since}");
+            rows += &format!(", '{key}', 'billing', 'orders', '{{}}', '1')");
+            for n in 0..followers {
+                rows += &format!(
+                    ", ('{key}-{n}', 'waiting', {past}, NULL, 0, NULL, '{key}', 'billing', 'orders', '{{}}', '1')"
+                );
+            }
+            let insert = format!(
+                "INSERT INTO inbox_messages (message_id, status, next_attempt_at, claimed_at, is_retry, delayed_since,
+                     ordering_key, consumer_name, source, headers, payload) VALUES {rows};
+                 INSERT INTO inbox_attempts (consumer_name, message_id, attempts, last_failure)
+                 VALUES ('billing', '{key}', {attempts}, 'no {key}')"
+            );
+            sandbox.run(&insert).await;
+        }
+        let admin = sandbox.admin().await;
+        let (status, messages) = (admin.status().await.unwrap(), admin.messages());
+        let billing = &status.consumers["billing"];
+        assert_eq!(
+            (status.unfinished.blocked_keys, billing.blocked, billing.due),
+            (3, 4, 2)
+        );
+
+        let keys = messages.blocked(&Filter::new()).await.unwrap().entries;
+        let found = keys
+            .iter()
+            .map(|it| (&*it.ordering_key, it.is_retrying, it.waiting));
+        let expected = [
+            ("retrying", true, 2),
+            ("running-again", true, 1),
+            ("dead", false, 1),
+        ];
+        assert_eq!(Vec::from_iter(found), expected);
+        assert_eq!(keys[0].failure.as_deref(), Some("no retrying"));
+        let skipped = messages.skip(keys[0].head, "ada").await;
+        assert!(
+            matches!(skipped, Err(AdminError::StillRetrying { .. })),
+            "{skipped:?}"
+        );
+
+        let listed = async |filter: Filter| {
+            let entries = messages.waiting(&filter).await.unwrap();
+            Vec::from_iter(entries.into_iter().filter_map(|it| it.message_id)).join(" ")
+        };
+        let in_state = |state| Filter::new().waiting_state(state);
+        assert_eq!(listed(Filter::new().limit(2)).await, "retrying new");
+        assert_eq!(
+            listed(in_state(WaitingState::Queued)).await,
+            "new-0 postponed-0"
+        );
+        assert_eq!(
+            listed(in_state(WaitingState::Blocked)).await,
+            "dead-0 retrying-0 retrying-1 running-again-0"
+        );
+        assert_eq!(
+            listed(Filter::new().ordering_key("retrying")).await,
+            "retrying retrying-0 retrying-1"
+        );
     }
 );
 

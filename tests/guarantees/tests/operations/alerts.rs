@@ -182,7 +182,11 @@ on_each_database_tiered!(
             .await
             .unwrap();
         until_listed(&sandbox, 0, AlertKind::NotRunning).await;
-        assert_eq!(admin.status().await.unwrap().alerts, []);
+        let alerts = admin.status().await.unwrap().alerts;
+        assert!(
+            alerts.iter().all(|it| it.kind == AlertKind::Failing),
+            "{alerts:?}"
+        );
         assert_eq!(in_a_minute(&running.monitor()), []);
         running.stop().await;
     }

@@ -104,8 +104,8 @@ async fn a_slow_handler_is_named_as_the_cause_of_a_backlog_in_rabbitmq() {
         let parts = [
             "wait in the source `orders`",
             "of work",
-            "; it takes",
-            "held up by `billing`, which takes",
+            "::charge_inline (",
+            "held up by `billing`, which keeps",
         ];
         parts.iter().all(|part| status.alerts.text().contains(part))
     })

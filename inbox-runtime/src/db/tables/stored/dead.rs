@@ -1,57 +1,18 @@
-//! Operator actions on the rows of dead-lettered messages: list blocked keys, and requeue, skip or remove a row.
+//! Operator actions on the rows of dead-lettered messages: requeue, skip or remove a row.
 //!
 //! Like all other code, this module takes locks in the order claim, dead letter, order lock, row.
 
 use inbox_core::__internal::{StoredId, stored_id};
 
+use super::blocked::BlockedKey;
 use super::rows::StoredRows;
-use super::scan::RECEIVED;
 use crate::db::database::Storing;
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::tables::dead_letters::{DeadLetterRows, IS_OPEN_LETTER};
-use crate::db::tables::filter::Filter;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
-use crate::db::values::row_id::WaitingId;
+use crate::db::values::status::MessageStatus;
 use crate::db::values::status::MessageStatus::{Dead, Done, Stopped, Waiting};
-use crate::db::values::status::{IS_NOT_OVER, MessageStatus};
-use crate::db::values::tenant::{id_and_tenant, without_tenant};
-
-/// An ordering key whose messages wait behind a dead letter.
-///
-/// # Examples
-///
-/// ```
-/// # use inbox_runtime::admin::{BlockedKey, Page};
-/// # fn example(page: Page<BlockedKey>) {
-/// for key in page.entries {
-///     println!("{} blocks {} messages of {}", key.message_id, key.waiting, key.ordering_key);
-/// }
-/// # }
-/// ```
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-pub struct BlockedKey {
-    /// The row id of the *head*, which is the stored message that blocks the key.
-    pub head: WaitingId,
-    /// The consumer.
-    pub consumer: String,
-    /// The tenant that the key belongs to, if any.
-    pub tenant: Option<String>,
-    /// The ordering key. A key with a NUL or more than 255 bytes is replaced by `sha256:` and its hash.
-    pub ordering_key: String,
-    /// The message id of the head.
-    pub message_id: String,
-    /// The head's dead letter, or `None` if it was deleted or closed manually.
-    pub dead_letter: Option<DeadLetterEntry>,
-    /// How many messages wait behind the head, counted up to [`MAX_WAITING`](Self::MAX_WAITING).
-    pub waiting: u64,
-}
-
-impl BlockedKey {
-    /// The number at which counting stops. A `waiting` of this value means at least that many.
-    pub const MAX_WAITING: u64 = 10_000;
-}
 
 /// The result of queueing a dead letter's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,39 +32,6 @@ struct Locked {
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
-    /// Returns one page of blocked ordering keys, and the first of the next page if there is one.
-    pub(crate) async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
-        let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
-        let period = filter.period::<Db>(RECEIVED);
-        let select = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
-            format!(
-                "SELECT id, consumer_name, message_id, ordering_key FROM {} \
-                 WHERE status = {Stopped}{matches}{period} AND id > {after} ORDER BY id LIMIT {limit}",
-                self.table
-            )
-        });
-        let mut keys = Vec::new();
-        for row in select.all(self.conn).await? {
-            let (consumer, stored_id, ordering_key) = (
-                row.text("consumer_name")?,
-                row.text("message_id")?,
-                row.text("ordering_key")?,
-            );
-            let key = ClaimKey::new(&consumer, StoredId::from_encoded(&stored_id));
-            let (message_id, tenant) = id_and_tenant(&stored_id);
-            keys.push(BlockedKey {
-                head: WaitingId(row.integer("id")?),
-                dead_letter: self.open_letter(key).await?,
-                waiting: self.count_waiting(&consumer, &ordering_key).await?,
-                consumer,
-                ordering_key: without_tenant(&ordering_key, tenant.as_deref()),
-                tenant,
-                message_id,
-            });
-        }
-        Ok(keys)
-    }
-
     /// Unblocks an ordering key by skipping its head. Returns `false` if that head no longer blocks it.
     pub(crate) async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
         let id = stored_id(&blocked.message_id, blocked.tenant.as_deref());
@@ -202,7 +130,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     /// Returns the message's oldest open dead letter. Ignores those of other messages with its id, which have no row.
-    async fn open_letter(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<DeadLetterEntry>> {
+    pub(super) async fn open_letter(
+        &mut self,
+        key: ClaimKey<'_>,
+    ) -> sqlx::Result<Option<DeadLetterEntry>> {
         let select = key.query::<Db>(format!(
             "SELECT min(id) FROM {} WHERE {BY_KEY} AND {IS_OPEN_LETTER} AND reason NOT IN ('{}', '{}')",
             Db::table_names(self.statements).dead_letters,
@@ -216,20 +147,5 @@ impl<Db: Storing> StoredRows<'_, Db> {
             }
             None => Ok(None),
         }
-    }
-
-    async fn count_waiting(&mut self, consumer: &str, ordering_key: &str) -> sqlx::Result<u64> {
-        let select = Query::<Db>::new(format!(
-            "SELECT count(*) FROM (SELECT 1 FROM {} WHERE consumer_name = $1 AND ordering_key = $2 \
-             AND {IS_NOT_OVER} AND status = {Waiting} LIMIT {}) AS behind",
-            self.table,
-            BlockedKey::MAX_WAITING
-        ));
-        select
-            .id(consumer)
-            .id(ordering_key)
-            .one(self.conn)
-            .await?
-            .integer(0)
     }
 }

@@ -3,9 +3,12 @@
 //! `kind.rs` says what a row can hold, and `values/status.rs` which statuses it can have.
 
 #[cfg(feature = "admin")]
+mod blocked;
+#[cfg(feature = "admin")]
 mod cancel;
 #[cfg(feature = "admin")]
 mod dead;
+pub(in crate::db) mod heads;
 mod kind;
 pub(in crate::db) mod lease;
 #[cfg(feature = "admin")]
@@ -33,7 +36,7 @@ mod unidentified;
 mod waiting;
 
 #[cfg(feature = "admin")]
-pub use dead::BlockedKey;
+pub use blocked::BlockedKey;
 #[cfg(feature = "admin")]
 pub(crate) use dead::Requeued;
 pub(crate) use kind::RowKind;
@@ -55,4 +58,6 @@ pub(crate) use stalled::Stalled;
 pub(crate) use subscriptions::Subscriptions;
 pub(in crate::db) use unidentified::IS_REPLAY_OF_LETTER;
 #[cfg(feature = "admin")]
-pub use waiting::{StoredMessage, WaitingEntry, WaitingState};
+pub(in crate::db) use waiting::waiting_state;
+#[cfg(feature = "admin")]
+pub use waiting::{StoredMessage, WaitingEntry};

@@ -5,11 +5,13 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use inbox_core::Envelope;
 
+use super::heads::{is_blocked, select_retrying};
 use super::kind::RowKind;
 use super::rows::{BATCH_SIZE, StoredRows};
 use super::scan::RECEIVED;
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
 use crate::db::driver::query::{Query, Row};
+use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{ClaimKey, KEY_COLUMNS};
 use crate::db::tables::filter::Filter;
 use crate::db::tables::steps::StepRows;
@@ -18,6 +20,10 @@ use crate::db::values::row_id::WaitingId;
 use crate::db::values::status::MessageStatus::{Pending, Waiting};
 use crate::db::values::status::{IS_NOT_OVER, IS_WAITING};
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
+use crate::db::values::waiting_state::WaitingState;
+
+/// The number of retries that a list searches for heads to put first. A dashboard repeats the list at every refresh.
+const SORTED_RETRIES: u64 = 10_000;
 
 /// A message that is due, or is waiting for a retry, a scheduled time or an earlier message.
 ///
@@ -54,48 +60,14 @@ pub struct WaitingEntry {
     pub failure: Option<String>,
 }
 
-/// The reason why a message is waiting.
-///
-/// # Examples
-///
-/// ```
-/// # use inbox_runtime::admin::{WaitingEntry, WaitingState};
-/// # fn example(entries: Vec<WaitingEntry>) {
-/// let due = entries.iter().filter(|entry| entry.state == WaitingState::Due).count();
-/// # }
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-#[non_exhaustive]
-#[serde(rename_all = "snake_case")]
-pub enum WaitingState {
-    /// It can run, and waits for a process to take it.
-    Due,
-    /// Its handler or transform failed or postponed it, and the delay has not passed.
-    Delayed,
-    /// Its `not_before` time has not come.
-    Scheduled,
-    /// Another message with the same ordering key must finish first.
-    Blocked,
-}
-
-impl WaitingState {
-    /// Returns the SQL expression whose value [`parse`](Self::parse) reads.
-    pub(in crate::db) fn expression<Db: Dialect>() -> String {
-        format!(
-            "CASE WHEN status = {Waiting} THEN 'blocked' WHEN next_attempt_at <= {now} THEN 'due' \
-             WHEN not_before > {now} THEN 'scheduled' ELSE 'delayed' END",
-            now = Db::CURRENT_TIME,
-        )
-    }
-
-    pub(in crate::db) fn parse(name: &str) -> Self {
-        match name {
-            "blocked" => Self::Blocked,
-            "scheduled" => Self::Scheduled,
-            "delayed" => Self::Delayed,
-            _ => Self::Due,
-        }
-    }
+/// Returns the SQL expression for the [name](WaitingState::as_str) of a waiting row's state.
+pub(in crate::db) fn waiting_state<Db: Dialect>(tables: &TableNames) -> String {
+    let is_blocked = is_blocked::<Db>(tables);
+    format!(
+        "CASE WHEN status = {Waiting} THEN CASE WHEN {is_blocked} THEN 'blocked' ELSE 'queued' END \
+         WHEN next_attempt_at <= {now} THEN 'due' WHEN not_before > {now} THEN 'scheduled' ELSE 'delayed' END",
+        now = Db::CURRENT_TIME,
+    )
 }
 
 /// A waiting message with its payload and headers.
@@ -132,11 +104,21 @@ pub struct StoredMessage {
 }
 
 /// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.
-fn query<Db: Dialect>(filter: &Filter, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
-    let period = filter.period::<Db>(RECEIVED);
-    filter.query(Db::TENANT_OF_ID, |matches| match filter.id {
-        Some(id) => sql(&format!("{matches}{period} AND id = {id}")),
-        None => sql(&format!("{matches}{period}")),
+fn query<'f, Db: Dialect>(
+    tables: &TableNames,
+    filter: &'f Filter,
+    sql: impl FnOnce(&str) -> String,
+) -> Query<'f, Db> {
+    let mut conditions = filter.period::<Db>(RECEIVED);
+    if let Some(id) = filter.id {
+        conditions += &format!(" AND id = {id}");
+    }
+    if let Some(state) = filter.waiting_state {
+        let found = waiting_state::<Db>(tables);
+        conditions += &format!(" AND {found} = '{}'", state.as_str());
+    }
+    filter.query(Db::TENANT_OF_ID, |matches| {
+        sql(&format!("{matches}{conditions}"))
     })
 }
 
@@ -175,22 +157,41 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Lists the waiting messages in the order of the due index, followed by those that are behind another message.
+    /// Lists the heads that block their keys, then the other messages in the order of the due index, and then those
+    /// that are behind another message.
     pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
+        let (tables, size) = (Db::table_names(self.statements), filter.page_size());
+        let heads = query::<Db>(tables, filter, |matches| {
+            format!(
+                "{} ORDER BY since LIMIT {size}",
+                select_retrying(tables, matches, SORTED_RETRIES)
+            )
+        });
+        let heads = heads.all(self.conn).await?;
+        let heads: sqlx::Result<Vec<_>> = heads.iter().map(|row| row.integer("id")).collect();
+        // No row has the id 0. The negation of an empty list would match nothing.
+        let heads = has_id(heads?.into_iter().chain([0]));
         let (select, mut entries) = (
             self.select_entries("id, message_id, ordering_key"),
             Vec::new(),
         );
-        // Each query repeats the condition and the order of an index.
+        // The last two queries repeat the condition and the order of an index.
         for (status, order) in [
-            (&format!("status = {Pending}"), "is_retry, next_attempt_at"),
+            (
+                &format!("{heads} AND status = {Pending}"),
+                "first_failed_at",
+            ),
+            (
+                &format!("status = {Pending} AND NOT ({heads})"),
+                "is_retry, next_attempt_at",
+            ),
             (
                 &format!("ordering_key IS NOT NULL AND {IS_NOT_OVER} AND status = {Waiting}"),
                 "ordering_key, status",
             ),
         ] {
-            let limit = (filter.page_size() as usize).saturating_sub(entries.len());
-            let select = query::<Db>(filter, |matches| {
+            let limit = (size as usize).saturating_sub(entries.len());
+            let select = query::<Db>(tables, filter, |matches| {
                 format!(
                     "{select} WHERE {status}{matches} ORDER BY consumer_name, {order}, id LIMIT {limit}"
                 )
@@ -257,7 +258,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
              COALESCE(last_error, last_failure) AS last_failure, {state} AS state \
              FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS})",
             due = as_micros::<Db>("next_attempt_at"),
-            state = WaitingState::expression::<Db>(),
+            state = waiting_state::<Db>(Db::table_names(self.statements)),
             messages = self.table,
             attempts = Db::table_names(self.statements).attempts,
         )
@@ -265,7 +266,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Counts the rows that [`end_delays`](Self::end_delays) would change.
     pub(crate) async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
-        let select = query::<Db>(filter, |matches| {
+        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
             let rows = format!("{} WHERE {}{matches}", self.table, is_delayed::<Db>(filter));
             format!("SELECT {}", count_up_to(u32::MAX.into(), &rows))
         });
@@ -278,7 +279,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         filter: &Filter,
         after: i64,
     ) -> sqlx::Result<(usize, Option<i64>)> {
-        let select = query::<Db>(filter, |matches| {
+        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
             format!(
                 "SELECT id FROM {} WHERE {}{matches} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
                 self.table,

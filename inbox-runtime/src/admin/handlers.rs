@@ -1,0 +1,47 @@
+//! The counts and times of each handler.
+
+use std::time::Duration;
+
+use crate::reports::documents::{HandlerReport, MessageCounts};
+use crate::reports::fleet::Consumer;
+
+/// The activity of one handler across all processes, during the same period as its consumer's rates.
+///
+/// # Examples
+///
+/// ```
+/// # fn example(consumer: inbox_runtime::admin::ConsumerStatus) {
+/// for handler in consumer.handlers {
+///     println!("{}: {:?} per call", handler.name, handler.mean);
+/// }
+/// # }
+/// ```
+#[derive(Debug, Clone, serde::Serialize)]
+#[non_exhaustive]
+pub struct HandlerStatus {
+    /// The handler, as `name (file:line)`.
+    pub name: String,
+    /// The outcomes of its messages.
+    pub counts: MessageCounts,
+    /// The mean time of a call, or `None` if none has ended.
+    #[serde(with = "crate::serde_time")]
+    pub mean: Option<Duration>,
+    /// Its part of the time for which the consumer kept workers busy, from 0 to 1.
+    pub share: f64,
+}
+
+impl HandlerStatus {
+    pub(super) fn all_of(consumer: &Consumer<'_>) -> Vec<Self> {
+        let handlers = consumer.handlers();
+        let busy: f64 = handlers.values().map(|it| it.busy.as_secs_f64()).sum();
+        let status = |(name, report): (&str, HandlerReport)| Self {
+            name: name.to_owned(),
+            counts: report.counts,
+            mean: report
+                .time
+                .checked_div(report.calls.try_into().unwrap_or(u32::MAX)),
+            share: report.busy.as_secs_f64() / busy.max(f64::MIN_POSITIVE),
+        };
+        handlers.into_iter().map(status).collect()
+    }
+}

@@ -1,0 +1,98 @@
+//! The SQL that says when an ordering key is *blocked*, for counts and lists alike.
+//!
+//! A key is blocked if its head has failed and others wait. A dead head needs an operator before any later message can
+//! run, so it counts even while none has arrived. A head that was only postponed or scheduled has not failed.
+
+use crate::db::driver::dialect::Dialect;
+use crate::db::driver::table_names::TableNames;
+use crate::db::tables::outbox::OutboxSize;
+use crate::db::values::status::MessageStatus::{Pending, Processing, Stopped, Waiting};
+use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER};
+
+/// The number of retries to search for heads, which is the cap of every count.
+pub(super) const MAX_RETRIES: u64 = OutboxSize::MAX_COUNT;
+
+/// Returns the expression for when the head `head_message` of `head_consumer` first failed, or NULL if it has not.
+fn failed_since(tables: &TableNames) -> String {
+    format!(
+        "(SELECT first_failed_at FROM {} AS failed WHERE failed.message_id = head_message \
+         AND failed.consumer_name = head_consumer AND failed.attempts > 0)",
+        tables.attempts
+    )
+}
+
+/// Selects the `id`, `head_consumer`, `head_message`, `head_key` and `since` of the heads that block their keys while
+/// they are retried. It searches `limit` retries that meet the `conditions`, each of which is preceded by ` AND `.
+pub(in crate::db) fn select_retrying(tables: &TableNames, conditions: &str, limit: u64) -> String {
+    let table = &tables.messages;
+    // Each ORDER BY selects an index.
+    let [delayed, running] = [
+        (
+            format!("status = {Pending}"),
+            "consumer_name, is_retry, next_attempt_at",
+        ),
+        (
+            format!("{IS_CLAIMED} AND status = {Processing}"),
+            "claimed_at",
+        ),
+    ]
+    .map(|(status, order)| {
+        format!(
+            "SELECT * FROM (SELECT id, consumer_name AS head_consumer, message_id AS head_message, \
+             ordering_key AS head_key FROM {table} WHERE {status} AND is_retry = 1{conditions} \
+             ORDER BY {order} LIMIT {limit}) AS sample"
+        )
+    });
+    format!(
+        "SELECT * FROM (SELECT id, head_consumer, head_message, head_key, {since} AS since \
+             FROM ({delayed} UNION ALL {running}) AS retried WHERE head_key IS NOT NULL \
+             AND (SELECT id FROM {followers} AND status >= {Waiting} ORDER BY status, id LIMIT 1) IS NOT NULL \
+         ) AS heads WHERE since IS NOT NULL",
+        since = failed_since(tables),
+        followers = of_key(table, "head_consumer"),
+    )
+}
+
+/// Returns the condition that the key of a waiting row is blocked.
+#[cfg_attr(not(feature = "admin"), allow(dead_code))]
+pub(super) fn is_blocked<Db: Dialect>(tables: &TableNames) -> String {
+    let table = &tables.messages;
+    // To find the head of a row, MySQL would read and sort all rows of its key.
+    if !Db::HAS_PARTIAL_INDEXES {
+        return format!(
+            "(consumer_name, ordering_key) IN (SELECT head_consumer, head_key FROM ( \
+                 SELECT head_consumer, head_key FROM ({}) AS retrying \
+                 UNION SELECT consumer_name, ordering_key FROM {table} WHERE status = {Stopped}) AS blocking)",
+            select_retrying(tables, "", MAX_RETRIES)
+        );
+    }
+    // The subquery renames its columns, so that `consumer_name` and `ordering_key` are those of the row.
+    format!(
+        "1 = (SELECT CASE WHEN head_status = {Stopped} \
+             OR (head_status < {Waiting} AND head_is_retry = 1 AND {} IS NOT NULL) THEN 1 ELSE 0 END \
+         FROM (SELECT id AS head_id, consumer_name AS head_consumer, message_id AS head_message, \
+             ordering_key AS head_key, status AS head_status, is_retry AS head_is_retry \
+             FROM {table} WHERE {IS_NOT_OVER}) AS head \
+         WHERE head_consumer = consumer_name AND head_key = ordering_key ORDER BY head_status, head_id LIMIT 1)",
+        failed_since(tables),
+    )
+}
+
+/// Returns the SQL that follows `FROM keys CROSS JOIN`, for the rows behind the head of each `head_key`.
+pub(in crate::db) fn followers<Db: Dialect>(table: &str, consumer: &str, limit: u64) -> String {
+    let of_key = of_key(table, consumer);
+    // With a plain join, or with `=` on the status, PostgreSQL may choose a plan that reads other keys' rows.
+    match Db::HAS_LATERAL {
+        true => format!(
+            "LATERAL (SELECT next_attempt_at FROM {of_key} AND status >= {Waiting} \
+             ORDER BY status, id LIMIT {limit}) AS follower"
+        ),
+        false => format!("{of_key} AND status = {Waiting}"),
+    }
+}
+
+fn of_key(table: &str, consumer: &str) -> String {
+    format!(
+        "{table} WHERE consumer_name = {consumer} AND ordering_key = head_key AND {IS_NOT_OVER}"
+    )
+}
