@@ -90,6 +90,20 @@ jobs:
       - run: cargo update
       - run: ${{ matrix.command }}
 
+  fuzz:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install
+      - run: tests/fuzz/run 1200
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: fuzz-input
+          path: target/test-failure
+
   # Leaves the archives as artifacts of the run. It publishes nothing.
   cli:
     name: CLI for ${{ matrix.target }}
@@ -120,13 +134,16 @@ jobs:
           sudo apt-get update && sudo apt-get install --yes musl-tools
           echo TARGET_CC=musl-gcc >>"$GITHUB_ENV"
       - run: cargo build --locked --release --target "$TARGET" -p inbox-console --features cli
-      - name: Check the version, and create the archive
+      - name: Check the version, and create the archive and its checksum
         run: |
           cp "target/$TARGET/release/$PROGRAM" .
           test "$("./$PROGRAM" --version)" = "inbox ${GITHUB_REF_NAME#v}"
-          tar -czf "inbox-$GITHUB_REF_NAME-$TARGET.tar.gz" "$PROGRAM" LICENSE-APACHE LICENSE-MIT
+          archive=inbox-$GITHUB_REF_NAME-$TARGET.tar.gz
+          tar -czf "$archive" "$PROGRAM" LICENSE-APACHE LICENSE-MIT
+          # macOS may lack sha256sum. Both programs write the format that `sha256sum --check` reads.
+          (sha256sum "$archive" || shasum --algorithm 256 "$archive") >"$archive.sha256"
       - uses: actions/upload-artifact@v4
         with:
           name: inbox-${{ matrix.target }}
-          path: inbox-*.tar.gz
+          path: inbox-*.tar.gz*
           if-no-files-found: error
