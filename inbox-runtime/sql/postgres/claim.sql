@@ -21,14 +21,6 @@ RETURNING pg_current_xact_id(),
     EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
     set_config('lock_timeout', {lock_timeout}, true);
 
--- name: claim_before_history
--- Like `claim`, without the lookup, because `history` follows. That is the case for every stored message.
-PREPARE {name} (text, text, text, text, bytea, bigint) AS
-INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce)
-VALUES ($1, $2, $3, $4, $5, $6)
-ON CONFLICT (message_id, consumer_name) DO NOTHING
-RETURNING pg_current_xact_id(), false{and_process}, set_config('lock_timeout', {lock_timeout}, true);
-
 -- name: claim_unpartitioned
 -- Like `claim`, for a message with the creation time $7, in seconds since 1970. Only for READ COMMITTED. The session
 -- chooses between this statement and the next, and `boundaries` confirms that choice.

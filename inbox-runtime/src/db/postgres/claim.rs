@@ -207,11 +207,7 @@ fn push_one(pipeline: &mut Pipeline<'_>, group: &Claims<'_>, nonce: i64) -> Opti
     let hash = Hex(claim.payload_hash.as_bytes());
     let values = format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}");
     let Some(created_at) = claim.key.created_at else {
-        let statement = match group.reads_history() {
-            true => Prepared::ClaimBeforeHistory,
-            false => Prepared::Claim,
-        };
-        return Some(pipeline.execute(statement, values));
+        return Some(pipeline.execute(Prepared::Claim, values));
     };
     // Only `claim_timed` protects an old snapshot from the purge, and finds the shard of a distributed claim.
     if group.begin.isolation != Isolation::ReadCommitted

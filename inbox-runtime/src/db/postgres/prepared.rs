@@ -9,7 +9,6 @@ use crate::db::driver::templates::Template;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Prepared {
     Claim,
-    ClaimBeforeHistory,
     ClaimUnpartitioned,
     ClaimPartitioned,
     ClaimMany,
@@ -33,7 +32,6 @@ impl Prepared {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Claim => "inbox_claim",
-            Self::ClaimBeforeHistory => "inbox_claim_before_history",
             Self::ClaimUnpartitioned => "inbox_claim_unpartitioned",
             Self::ClaimPartitioned => "inbox_claim_partitioned",
             Self::ClaimMany => "inbox_claim_many",
@@ -58,7 +56,6 @@ impl Prepared {
     pub(super) const fn template(self, sql: &PostgresSql) -> &Template {
         match self {
             Self::Claim => &sql.claim,
-            Self::ClaimBeforeHistory => &sql.claim_before_history,
             Self::ClaimUnpartitioned => &sql.claim_unpartitioned,
             Self::ClaimPartitioned => &sql.claim_partitioned,
             Self::ClaimMany => &sql.claim_many,
