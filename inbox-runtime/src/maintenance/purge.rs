@@ -48,6 +48,8 @@ impl<Db: InboxDatabase> Purge<Db> {
         let (mut turn, mut tries) = (Turn::new(cx, "purge"), 0);
         let mut wait = self.policy.first_wait();
         while cx.sleep(wait).await.is_some() {
+            // A skipped run would look like a success, and reset the backoff.
+            turn.end_pause();
             let taking = self.unless_stopped(self.take_turn(tries));
             let running = turn.run(cx, taking.boxed(), self.purge(tries).boxed());
             let result = cx.abort.run_until_cancelled(running).await;

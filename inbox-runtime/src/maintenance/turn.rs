@@ -36,6 +36,11 @@ impl Turn {
         }
     }
 
+    /// Lets the next call repeat failed work, for a caller that has its own backoff.
+    pub(crate) fn end_pause(&mut self) {
+        self.retry_at = self.retry_at.map(|_| Instant::now());
+    }
+
     /// Runs `work` if `taking` gets the turn, or if the last run has failed.
     pub(crate) async fn run<Db: InboxDatabase>(
         &mut self,
