@@ -6,16 +6,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
-use super::due::{self, MIN_SECONDS};
 use super::envelope::Envelope;
 use super::id::MessageId;
 use super::place::Place;
+use super::time;
 
 /// How far a creation time may be ahead of the local clock: one hour.
 pub const MAX_CREATED_AHEAD: Duration = Duration::from_hours(1);
 
-/// September 2001 in milliseconds. In seconds, it would be after the year 30,000.
-const MIN_MILLIS: u64 = MIN_SECONDS.unsigned_abs() * 1000;
 const MAX_SHOWN_CHARS: usize = 100;
 
 const ULID_LENGTH: usize = 26;
@@ -38,25 +36,12 @@ enum Problem {
     Missing,
     #[error("is missing, because the id does not end with a UUIDv7 or a ULID")]
     NotInId,
-    #[error("is neither an RFC 3339 time nor seconds or milliseconds since 1970")]
-    Malformed,
     #[error("is a placeholder for an unset time")]
     Unset,
     #[error("is more than an hour in the future")]
     Ahead,
     #[error(transparent)]
-    Other(due::Problem),
-}
-
-impl From<due::Problem> for Problem {
-    fn from(problem: due::Problem) -> Self {
-        match problem {
-            due::Problem::NoTime | due::Problem::TooSmall | due::Problem::TooLarge => {
-                Self::Malformed
-            }
-            other => Self::Other(other),
-        }
-    }
+    Other(#[from] time::Problem),
 }
 
 impl Envelope {
@@ -107,10 +92,7 @@ impl Envelope {
 }
 
 fn parse_millis(text: &str) -> Result<u64, Problem> {
-    if let Some(millis @ MIN_MILLIS..) = due::number(text.trim()).map(|number| number as u64) {
-        return Ok(millis);
-    }
-    let since_epoch = due::parse(text)?
+    let since_epoch = time::parse(text)?
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     since_epoch
@@ -197,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_rfc_3339_or_seconds_or_milliseconds() {
+    fn a_creation_time_is_whole_milliseconds_and_neither_unset_nor_ahead() {
         for (text, expected) in [
             ("2022-02-22T20:22:22.250999+01:00", Ok(THEN + 250)),
             ("1645557742", Ok(THEN)),
@@ -206,14 +188,11 @@ mod tests {
             (" 1645557742250\n", Ok(THEN + 250)),
             ("2022-02-22T20:22:22Z", Ok(THEN + 3_600_000)),
             ("2022-02-22T20:22:22.001Z", Err(Problem::Ahead)),
-            ("1645557742000000", Err(Problem::Ahead)),
-            ("18446744073709551615", Err(Problem::Ahead)),
+            ("1645557742000000", Err(time::Problem::TooLarge.into())),
             ("0", Err(Problem::Unset)),
             ("-1", Err(Problem::Unset)),
             ("0001-01-01T00:00:00Z", Err(Problem::Unset)),
-            ("2022-02-22T19:22:22", Err(due::Problem::NoOffset.into())),
-            ("20220222", Err(Problem::Malformed)),
-            ("", Err(Problem::Malformed)),
+            ("2022-02-22T19:22:22", Err(time::Problem::NoOffset.into())),
         ] {
             let time = parse_millis(text).and_then(|millis| check(millis, at(THEN)));
             assert_eq!(time, expected.map(at), "{text}");

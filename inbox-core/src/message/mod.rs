@@ -21,6 +21,7 @@ mod response;
 mod tenant;
 #[cfg(test)]
 mod tests;
+mod time;
 mod unsigned;
 
 pub use body::unreadable_at;
