@@ -140,6 +140,7 @@ mod inbox;
 mod log_limit;
 mod maintenance;
 mod observe;
+mod one_or_many;
 pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;

@@ -155,7 +155,7 @@ impl Envelope {
             Place::Parts(parts) => self.joined(parts)?.map(Cow::Owned),
             Place::CloudEventTime => self.attribute("/time")?,
             // The id is not known here. See `created_at`.
-            Place::TimeInId => None,
+            Place::TimeInId | Place::Invalid(_) => None,
             Place::PayloadHash => Some(Cow::Owned(hashed(&self.payload))),
             Place::BrokerId => self.broker_id.as_deref().map(Cow::Borrowed),
         })
@@ -287,6 +287,7 @@ impl<'a> Location<'a> {
             Place::Header(name) => Self::Header(name),
             Place::PayloadHash => Self::PayloadHash,
             Place::BrokerId => Self::BrokerId,
+            Place::Invalid(_) => Self::Property("unknown"),
         }
     }
 

@@ -7,14 +7,26 @@ use super::no_identity;
 
 /// A place in a message that holds a value, such as its id, type, key, tenant or creation time.
 ///
-/// The constructors take static text. For a name from your configuration, write `Place::Header(name.into())`.
+/// Methods that take a place also take its text, which is the same as in the attribute and in the manifest:
+///
+/// | Text | Place |
+/// |---|---|
+/// | `"header:NAME"` | [`Header`](Self::Header) |
+/// | `"payload:/json/pointer"` | [`Payload`](Self::Payload) |
+/// | `"variant:"`, `"variant:/json/pointer"` | [`Variant`](Self::Variant) |
+/// | `"property"`, `"type"`, `"key"`, `"correlation_id"` | The broker's properties |
+/// | `"cloudevents"` | [`CloudEventId`](Self::CloudEventId) |
+/// | `"payload_hash"` | [`PayloadHash`](Self::PayloadHash) |
+/// | `"broker_id"` | [`BrokerId`](Self::BrokerId) |
+/// | `"(first\|second)"` | [`Parts`](Self::Parts) |
 ///
 /// # Examples
 ///
 /// ```
 /// # use inbox_core::{Envelope, Place};
 /// let envelope = Envelope::new(r#"{"order":17}"#).header("x-event", "placed");
-/// let place = Place::parts([Place::payload("/order"), Place::header("x-event")]);
+/// let place = Place::from("(payload:/order|header:x-event)");
+/// assert_eq!(place, Place::parts([Place::payload("/order"), Place::header("x-event")]));
 /// assert_eq!(envelope.text_in(&place).as_deref(), Some("17|placed"));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +89,8 @@ pub enum Place {
     ///
     /// The id may have a prefix that ends with a separator, such as `evt_`, a scope or a CloudEvents source.
     TimeInId,
+    /// Text that describes no place. It holds no value, and `build()` reports it with the other configuration problems.
+    Invalid(String),
 }
 
 impl Place {
@@ -100,8 +114,8 @@ impl Place {
 
     /// Creates a [`Place::Parts`].
     #[must_use]
-    pub fn parts(parts: impl IntoIterator<Item = Self>) -> Self {
-        Self::Parts(parts.into_iter().collect())
+    pub fn parts<P: Into<Self>>(parts: impl IntoIterator<Item = P>) -> Self {
+        Self::Parts(parts.into_iter().map(Into::into).collect())
     }
 
     /// Returns this place followed by all of its parts, at any depth.
@@ -115,11 +129,67 @@ impl Place {
     }
 }
 
-/// Lets one place stand for a list of places.
-impl From<Place> for Vec<Place> {
-    fn from(place: Place) -> Self {
-        vec![place]
+/// Reads a place as the attribute does. Any other text becomes [`Place::Invalid`].
+impl From<&str> for Place {
+    fn from(text: &str) -> Self {
+        parse(text).unwrap_or_else(|| Self::Invalid(text.to_owned()))
     }
+}
+
+impl From<String> for Place {
+    fn from(text: String) -> Self {
+        text.as_str().into()
+    }
+}
+
+// The attribute has its own parser, because it cannot import this crate. `tests/ui/pass/places.rs` compares the two.
+fn parse(text: &str) -> Option<Place> {
+    if let Some(inner) = text.strip_prefix('(').and_then(|it| it.strip_suffix(')')) {
+        let mut depth = 0_usize;
+        let parts = inner.split(|sign| {
+            match sign {
+                '(' => depth += 1,
+                ')' => depth = depth.saturating_sub(1),
+                _ => {}
+            }
+            sign == '|' && depth == 0
+        });
+        let parts = parts.map(|part| parse(part.trim()));
+        return parts.collect::<Option<_>>().map(Place::Parts);
+    }
+    // Without their parentheses, further places would become the end of a pointer or a header name.
+    let mut others = text.split('|').skip(1);
+    parse_single(text).filter(|_| others.all(|other| parse_single(other.trim()).is_none()))
+}
+
+fn parse_single(text: &str) -> Option<Place> {
+    let is_pointer = |text: &str| {
+        let mut after_tildes = text.split('~').skip(1);
+        (text.is_empty() || text.starts_with('/'))
+            && !text.ends_with('/')
+            && after_tildes.all(|rest| rest.starts_with(['0', '1']))
+    };
+    Some(match text.split_once(':') {
+        Some(("header", name)) if !name.is_empty() && name.trim() == name => {
+            Place::Header(name.to_owned().into())
+        }
+        Some(("payload", pointer)) if is_pointer(pointer) => {
+            Place::Payload(pointer.to_owned().into())
+        }
+        Some(("variant", pointer)) if is_pointer(pointer) => {
+            Place::Variant(pointer.to_owned().into())
+        }
+        _ => match text {
+            "property" => Place::IdProperty,
+            "type" => Place::TypeProperty,
+            "key" => Place::KeyProperty,
+            "correlation_id" => Place::CorrelationIdProperty,
+            "cloudevents" => Place::CloudEventId,
+            "payload_hash" => Place::PayloadHash,
+            "broker_id" => Place::BrokerId,
+            _ => return None,
+        },
+    })
 }
 
 /// Formats the place as the attribute and the manifest write it: `header:message-id`.
@@ -142,6 +212,7 @@ impl fmt::Display for Place {
             ),
             Self::PayloadHash => f.write_str("payload_hash"),
             Self::BrokerId => f.write_str("broker_id"),
+            Self::Invalid(text) => f.write_str(text),
         }
     }
 }
@@ -163,6 +234,24 @@ pub fn broker_side_time(header: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_that_the_attribute_rejects_is_invalid() {
+        for text in [
+            "",
+            "/event_id",
+            "event_id",
+            "header:",
+            "header: x-id",
+            "payload:event_id",
+            "payload:/event_id/",
+            "payload:/a~b",
+            "payload:/order|payload:/version",
+            "(payload:/order|version)",
+        ] {
+            assert_eq!(Place::from(text), Place::Invalid(text.to_owned()));
+        }
+    }
 
     #[test]
     fn broker_timestamps_are_known_in_any_spelling() {

@@ -20,6 +20,7 @@ use super::values::{Candidate, Config};
 use crate::db::InboxDatabase;
 use crate::inbox::Inbox;
 use crate::observe::{Propagator, Traces};
+use crate::one_or_many::OneOrMany;
 use crate::settings::{
     CircuitBreaker, Durability, IntoSourceConfig, RelayPolicy, Retention, RetryPolicy,
 };
@@ -124,11 +125,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// ```
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.tenant(inbox_runtime::Place::header("x-tenant"));
+    /// let builder = builder.tenant("header:x-tenant");
     /// # }
     /// ```
-    pub fn tenant(mut self, place: Place) -> Self {
-        self.config.tenant = Some(place);
+    pub fn tenant(mut self, place: impl Into<Place>) -> Self {
+        self.config.tenant = Some(place.into());
         self
     }
 
@@ -145,13 +146,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// let builder = builder.shared_id_space(["orders-rabbitmq", "orders-kafka"]);
     /// # }
     /// ```
-    pub fn shared_id_space<S: Into<String>>(
-        mut self,
-        sources: impl IntoIterator<Item = S>,
-    ) -> Self {
-        self.config
-            .shared_id_spaces
-            .push(sources.into_iter().map(Into::into).collect());
+    pub fn shared_id_space<Form>(mut self, sources: impl OneOrMany<String, Form>) -> Self {
+        let sources = sources.into_vec().into_iter().collect();
+        self.config.shared_id_spaces.push(sources);
         self
     }
 
@@ -260,13 +257,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// let builder = builder.propagate_headers(["x-locale", "x-user"]);
     /// # }
     /// ```
-    pub fn propagate_headers<S: Into<String>>(
-        mut self,
-        names: impl IntoIterator<Item = S>,
-    ) -> Self {
-        self.config
-            .propagated_headers
-            .extend(names.into_iter().map(Into::into));
+    pub fn propagate_headers<Form>(mut self, names: impl OneOrMany<String, Form>) -> Self {
+        self.config.propagated_headers.extend(names.into_vec());
         self
     }
 
@@ -364,10 +356,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// let builder = builder.ignore(["CartViewed", "CartAbandoned"]);
     /// # }
     /// ```
-    pub fn ignore<S: Into<String>>(mut self, types: impl IntoIterator<Item = S>) -> Self {
-        self.config
-            .ignored
-            .extend(types.into_iter().map(Into::into));
+    pub fn ignore<Form>(mut self, types: impl OneOrMany<String, Form>) -> Self {
+        self.config.ignored.extend(types.into_vec());
         self
     }
 

@@ -14,6 +14,7 @@ mod values;
 pub use build::BuildError;
 pub use loaded::InboxSettings;
 
+pub use crate::one_or_many::OneOrMany;
 pub use crate::settings::{
     CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy,
 };

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::db::Standbys;
+use crate::one_or_many::OneOrMany;
 
 /// Defines when a commit counts as durable. Pass it to [`InboxBuilder::durability`](crate::InboxBuilder::durability).
 ///
@@ -60,8 +61,8 @@ impl Durability {
     /// ```
     /// let durability = inbox_runtime::config::Durability::named_standbys(["zone_b", "zone_c"]);
     /// ```
-    pub fn named_standbys(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        let names = names.into_iter().map(Into::into).collect();
+    pub fn named_standbys<Form>(names: impl OneOrMany<String, Form>) -> Self {
+        let names = names.into_vec().into_iter().collect();
         Self(Some(Standbys { count: 0, names }))
     }
 

@@ -11,6 +11,7 @@ use inbox_core::adapter::{Peer, Source};
 use inbox_core::{Envelope, HandlerError, Place};
 
 use super::format::Format;
+use crate::one_or_many::OneOrMany;
 
 /// The source of a message that is passed to `process` without the name of one.
 pub(crate) const DIRECT: &str = "direct";
@@ -23,11 +24,11 @@ pub(crate) const DIRECT: &str = "direct";
 /// # Examples
 ///
 /// ```
-/// use inbox_runtime::{Place, SourceConfig};
+/// use inbox_runtime::SourceConfig;
 ///
 /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
 /// # let queue = inbox_runtime::brokers::memory::MemoryBroker::new().queue("orders");
-/// let orders = SourceConfig::new(queue).id(Place::header("x-id")).id_scope("shop");
+/// let orders = SourceConfig::new(queue).id("header:x-id").id_scope("shop");
 /// let builder = builder.source("orders", orders);
 /// # }
 /// ```
@@ -107,7 +108,7 @@ impl SourceConfig {
         }
     }
 
-    /// Reads the message id from the first of these places that is present.
+    /// Reads the message id from the first of these [places](Place) that is present.
     ///
     /// Defaults to [the source's places](crate::guide::sources#message-ids). A handler's `id` option takes precedence.
     ///
@@ -119,12 +120,10 @@ impl SourceConfig {
     ///
     /// ```
     /// # let source = inbox_runtime::SourceConfig::without_broker();
-    /// # use inbox_runtime::Place;
-    /// let order_and_version = Place::parts([Place::payload("/order"), Place::payload("/version")]);
-    /// let source = source.id([Place::header("x-event-id"), order_and_version]);
+    /// let source = source.id(["header:x-event-id", "(payload:/order|payload:/version)"]);
     /// ```
-    pub fn id(mut self, places: impl Into<Vec<Place>>) -> Self {
-        self.id = Some(places.into());
+    pub fn id<Form>(mut self, places: impl OneOrMany<Place, Form>) -> Self {
+        self.id = Some(places.into_vec());
         self
     }
 
@@ -138,11 +137,10 @@ impl SourceConfig {
     ///
     /// ```
     /// # let source = inbox_runtime::SourceConfig::without_broker();
-    /// # use inbox_runtime::Place;
-    /// let source = source.message_type([Place::header("__TypeId__")]);
+    /// let source = source.message_type("header:__TypeId__");
     /// ```
-    pub fn message_type(mut self, places: impl Into<Vec<Place>>) -> Self {
-        self.format.message_type = Some(places.into());
+    pub fn message_type<Form>(mut self, places: impl OneOrMany<Place, Form>) -> Self {
+        self.format.message_type = Some(places.into_vec());
         self
     }
 
@@ -154,27 +152,36 @@ impl SourceConfig {
     ///
     /// ```
     /// # let source = inbox_runtime::SourceConfig::without_broker();
-    /// # use inbox_runtime::Place;
-    /// let source = source.key([Place::parts([Place::header("x-region"), Place::payload("/account")])]);
+    /// let source = source.key("(header:x-region|payload:/account)");
     /// ```
-    pub fn key(mut self, places: impl Into<Vec<Place>>) -> Self {
-        self.format.key = Some(places.into());
+    pub fn key<Form>(mut self, places: impl OneOrMany<Place, Form>) -> Self {
+        self.format.key = Some(places.into_vec());
         self
     }
 
     /// Reads this source's tenants from another place than [the builder's](crate::InboxBuilder::tenant).
     ///
-    /// Pass `None` if its messages belong to no tenant, like the ticks of a schedule.
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.tenant("payload:/account");
+    /// ```
+    pub fn tenant(mut self, place: impl Into<Place>) -> Self {
+        self.tenant = Some(Some(place.into()));
+        self
+    }
+
+    /// Declares that this source's messages belong to no tenant, like the ticks of a schedule.
     ///
     /// # Examples
     ///
     /// ```
     /// # let source = inbox_runtime::SourceConfig::without_broker();
-    /// # use inbox_runtime::Place;
-    /// let source = source.tenant(Place::payload("/account"));
+    /// let source = source.without_tenant();
     /// ```
-    pub fn tenant(mut self, place: impl Into<Option<Place>>) -> Self {
-        self.tenant = Some(place.into());
+    pub fn without_tenant(mut self) -> Self {
+        self.tenant = Some(None);
         self
     }
 
@@ -289,8 +296,8 @@ impl SourceConfig {
     ///
     /// ```
     /// # let source = inbox_runtime::SourceConfig::without_broker();
-    /// # use inbox_runtime::{HandlerError, Place};
-    /// let source = source.id([Place::header("id")]).transform(|envelope| async move {
+    /// # use inbox_runtime::HandlerError;
+    /// let source = source.id("header:id").transform(|envelope| async move {
     ///     let inner = envelope.text_at("/json").ok_or_else(|| HandlerError::reject("`json` is missing"))?;
     ///     Ok(envelope.with_body(inner))
     /// });

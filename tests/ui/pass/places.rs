@@ -3,7 +3,7 @@ use inbox_core::__internal::Handler as _;
 use inbox_core::{Place, Tx, inbox_handler};
 use sqlx::Postgres;
 
-/// Checks that each text gives the option that place, and that the place is displayed as the same text.
+/// Checks that each text gives the option and a source that place, and that the place is displayed as the same text.
 macro_rules! assert_places {
     ($option:ident: $($text:literal => $place:expr,)*) => {$({
         #[inbox_handler(consumer = "billing", mode = "stored", $option = $text)]
@@ -12,6 +12,10 @@ macro_rules! assert_places {
         }
         assert_eq!(charge::handler().spec().$option, Some(&$place));
         assert_eq!($place.to_string(), $text);
+        // A source reads no times.
+        if !matches!($place, Place::TimeInId | Place::CloudEventTime) {
+            assert_eq!(Place::from($text), $place);
+        }
     })*};
 }
 

@@ -140,7 +140,8 @@ impl Source for Cron {
     }
 
     fn place_problem(&self, purpose: Purpose, _: &[Place], is_transformed: bool) -> Option<String> {
-        let problem = "a tick has none; add the source as `SourceConfig::new(cron).tenant(None)`";
+        let problem =
+            "a tick has none; add the source as `SourceConfig::new(cron).without_tenant()`";
         (purpose == Purpose::Tenant && !is_transformed).then(|| problem.to_owned())
     }
 

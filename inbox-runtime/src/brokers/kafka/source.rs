@@ -20,6 +20,7 @@ use super::observer::{Group, Observer};
 use super::topic::Topics;
 use super::{assignment, topic};
 use crate::brokers::common::{IdleConnection, Skipped, identifies_by_key, lock, sole_reader};
+use crate::one_or_many::OneOrMany;
 
 const MAX_TOPIC_BYTES: usize = 249;
 
@@ -167,10 +168,10 @@ impl Kafka {
     /// # let cluster = inbox_runtime::brokers::kafka::Kafka::new("localhost:9092");
     /// let source = cluster.topics(["orders", "refunds"]).group("billing");
     /// ```
-    pub fn topics<T: Into<String>>(&self, names: impl IntoIterator<Item = T>) -> KafkaSource {
+    pub fn topics<Form>(&self, names: impl OneOrMany<String, Form>) -> KafkaSource {
         KafkaSource {
             cluster: self.clone(),
-            topics: names.into_iter().map(Into::into).collect(),
+            topics: names.into_vec().into_iter().collect(),
             settings: Settings::default(),
             ordered_by: OrderedBy::Key,
             skips_null_bodies: false,

@@ -132,6 +132,16 @@ fn place_problems(source: &SourceConfig, purpose: Purpose, places: &[Place]) -> 
 
 fn syntax_problem(place: &Place) -> Option<String> {
     match place {
+        Place::Invalid(text) if text == "message_id" => Some(
+            "in the attribute, that stands for the source's own places; remove `.id(..)` to use those, or write \
+             \"property\" for the broker's message id property"
+                .to_owned(),
+        ),
+        Place::Invalid(_) => Some(
+            "that is not a place; write \"header:NAME\", \"payload:/json/pointer\", \"(first|second)\", or another \
+             form from the documentation of `Place`"
+                .to_owned(),
+        ),
         Place::Header(name) if name.is_empty() => {
             Some("`Place::header` needs the name of a header".to_owned())
         }

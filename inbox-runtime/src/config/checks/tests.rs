@@ -112,7 +112,13 @@ async fn each_mistake_is_one_problem() {
             ids_from(&[Place::parts([header("a"), header("offset")])]),
             "`offset`",
         ),
-        (ids_from(&[Place::parts([])]), "two places"),
+        (ids_from(&[Place::Parts(Vec::new())]), "two places"),
+        (
+            ids_from(&["/event_id".into()]),
+            "`/event_id`: that is not a place",
+        ),
+        (ids_from(&["message_id".into()]), "remove `.id(..)`"),
+        (ids_from(&["header:x-death".into()]), "`x-death`"),
         (ids_from(&[Place::CorrelationIdProperty]), "not unique"),
         (
             formatted(queue().key([Place::payload("id")])),
@@ -153,7 +159,7 @@ async fn each_mistake_is_one_problem() {
         #[cfg(feature = "cron")]
         (
             with_tenants(crate::brokers::cron::Cron::new("a", "@daily")),
-            "tenant(None)",
+            "without_tenant()",
         ),
         #[cfg(feature = "webhooks")]
         (with_tenants(Webhook::unverified("/")), "keep_header"),

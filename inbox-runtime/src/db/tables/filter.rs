@@ -10,6 +10,7 @@ use crate::db::driver::time::microseconds;
 use crate::db::values::dead_letter::DeadLetterReason;
 use crate::db::values::failure_text::storable;
 use crate::db::values::waiting_state::WaitingState;
+use crate::one_or_many::OneOrMany;
 
 /// A filter with more message ids scans the table, because SQLite limits the depth of an expression.
 pub(in crate::db) const MAX_ID_RANGES: usize = 500;
@@ -228,10 +229,16 @@ impl Filter {
     /// let filter = Filter::new().message_ids(["order-17", "order-18"]);
     /// ```
     #[must_use]
-    pub fn message_ids(mut self, ids: impl IntoIterator<Item: Into<String>>) -> Self {
+    pub fn message_ids<Form>(mut self, ids: impl OneOrMany<String, Form>) -> Self {
         // A space is the character after U+001F, which separates the tenant.
         let with_bound = |id: String| (id.clone(), id + " ");
-        self.message_ids = Some(ids.into_iter().map(as_stored).map(with_bound).collect());
+        self.message_ids = Some(
+            ids.into_vec()
+                .into_iter()
+                .map(as_stored)
+                .map(with_bound)
+                .collect(),
+        );
         self
     }
 

@@ -144,7 +144,7 @@ async fn interleaved_tenants_are_grouped_in_order_and_never_mixed() {
         }
         let source = |name| match name {
             "global" => SourceConfig::new(sandbox.broker.queue(name))
-                .tenant(None)
+                .without_tenant()
                 .id_scope("g"),
             _ => SourceConfig::new(sandbox.broker.queue(name)),
         };
@@ -320,7 +320,7 @@ async fn a_tenant_is_never_assumed() {
     let sandbox = Sqlite::fresh(5).await;
     let plain = || sandbox.builder().register(sqlite::charge::handler());
     let with_exception =
-        with_tenants(plain()).source("global", SourceConfig::without_broker().tenant(None));
+        with_tenants(plain()).source("global", SourceConfig::without_broker().without_tenant());
     for (builder, says) in [(plain(), "`.tenant(place)`"), (with_exception, "`global`")] {
         let error = builder.build().await.unwrap_err();
         assert!(
