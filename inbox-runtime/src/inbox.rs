@@ -1,6 +1,7 @@
 //! The `Inbox` type, which starts and stops all tasks.
 
 use std::fmt;
+use std::future::{Pending, pending};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -225,7 +226,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let cx = Arc::clone(&self.cx);
         let _when_dropped = (cx.stop.clone().drop_guard(), cx.abort.clone().drop_guard());
         // Spawned, so that the shutdown completes even if the caller stops polling.
-        let mut running = pin!(joined(self.spawn()));
+        let mut running = pin!(joined(self.spawn_tasks()));
         tokio::select! {
             _ = cx.unless_stopped(shutdown) => {}
             () = log_alerts(cx.monitor.alerts()) => {}
@@ -249,17 +250,26 @@ impl<Db: InboxDatabase> Inbox<Db> {
     }
 
     /// Returns the route of every source that this process knows. A later one replaces an earlier one with its name.
+    /// Not available: call [`run_until`](Self::run_until).
+    #[doc(hidden)]
+    pub fn run(self) -> Pending<ShutdownReport>
+    where
+        Self: RunNeedsAShutdownSignal,
+    {
+        pending()
+    }
+
     fn routes(&self) -> Vec<&Route<Db>> {
         let receiving = self.receivers.iter().map(|receiver| &receiver.route);
         self.processor.routes().chain(receiving).collect()
     }
 
     #[inline(never)] // See `precompiled`.
-    pub(crate) fn spawn(self) -> JoinHandle<ShutdownReport> {
-        spawn(self.run())
+    pub(crate) fn spawn_tasks(self) -> JoinHandle<ShutdownReport> {
+        spawn(self.run_tasks())
     }
 
-    async fn run(self) -> ShutdownReport {
+    async fn run_tasks(self) -> ShutdownReport {
         let (cx, dispatcher) = (&self.cx, &self.dispatcher);
         let _when_it_panics = cx.stop.clone().drop_guard();
         let (mut tasks, mut workers) = (Vec::new(), Vec::new());
@@ -336,6 +346,14 @@ impl<Db: InboxDatabase> Inbox<Db> {
         ShutdownReport { nacked, aborted }
     }
 }
+
+/// Never implemented, so that calling `run` gives a helpful compile error.
+#[doc(hidden)]
+#[diagnostic::on_unimplemented(
+    message = "an inbox needs to know when to stop",
+    label = "write `run_until(inbox_runtime::shutdown_signal())`, which stops on Ctrl-C or SIGTERM"
+)]
+pub trait RunNeedsAShutdownSignal {}
 
 async fn joined<T: Default>(task: JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| {

@@ -45,7 +45,7 @@ struct EntryPoints<Db: InboxDatabase> {
 impl<Db: InboxDatabase> EntryPoints<Db> {
     const ALL: Self = Self {
         build: InboxBuilder::build_boxed,
-        spawn: Inbox::spawn,
+        spawn: Inbox::spawn_tasks,
         process: Processor::process_boxed,
         migrate: migrate_boxed,
         #[cfg(feature = "admin")]

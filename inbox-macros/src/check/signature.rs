@@ -3,16 +3,16 @@
 use super::model::Handler;
 use super::parameters;
 use crate::diag::{Diagnostic, Diagnostics};
-use crate::parse::{Args, HandlerFn};
+use crate::parse::{Args, HandlerFn, Names};
 use crate::syntax::types;
 use proc_macro2::TokenStream;
 use quote::{ToTokens, quote};
-use syn::{GenericParam, ReturnType, Safety, Signature, Type};
+use syn::{Expr, GenericParam, ReturnType, Safety, Signature, Type};
 
 /// Returns the validated definition, or `None` if it has an error.
 pub(crate) fn handler<'f>(
     function: &'f HandlerFn,
-    args: Args,
+    mut args: Args,
     diag: &mut Diagnostics,
 ) -> Option<Handler<'f>> {
     let before = diag.count();
@@ -21,6 +21,11 @@ pub(crate) fn handler<'f>(
     if types::mentions(signature, "_") {
         // The compiler reports this in the function; generated code would repeat the error.
         return None;
+    }
+    if let Some(diagnostic) = type_as_name(signature, &args) {
+        diag.push(diagnostic);
+        // The compiler would add its own error.
+        args.on = None;
     }
     modifiers(signature, diag);
     name(signature, diag);
@@ -42,6 +47,30 @@ pub(crate) fn handler<'f>(
         parameters: parameters?,
         output: output?,
         args,
+    })
+}
+
+/// Reports `on = OrderPlaced` if the signature has that type. Any other path may be a constant.
+fn type_as_name(signature: &Signature, args: &Args) -> Option<Diagnostic> {
+    let values = match args.on.as_ref()? {
+        Names::Literals(_) => return None,
+        Names::List(list) => Vec::from_iter(&list.elems),
+        Names::Constant(value) => vec![&**value],
+    };
+    values.into_iter().find_map(|value| {
+        let Expr::Path(path) = value else { return None };
+        let name = path.path.segments.last()?.ident.to_string();
+        types::all(signature)
+            .any(|ty| types::has_name(ty, &name))
+            .then(|| {
+                Diagnostic::new(
+                    value,
+                    format!("`on` takes a string, found the Rust type `{name}`"),
+                )
+                .help(format!(
+                    "write the type that the producer sets on the message, such as `{name:?}`"
+                ))
+            })
     })
 }
 

@@ -160,6 +160,11 @@ fn search(ty: &Type, word: &str) -> Option<TokenStream> {
     find(ty.to_token_stream(), word)
 }
 
+/// Returns `true` if the identifier `name` occurs in a type, at any depth.
+pub(crate) fn has_name(ty: &Type, name: &str) -> bool {
+    find(ty.to_token_stream(), name).is_some()
+}
+
 /// Returns the first `Self` in a type.
 pub(crate) fn self_in(ty: &Type) -> Option<TokenTree> {
     search(ty, "Self")?.into_iter().next()
