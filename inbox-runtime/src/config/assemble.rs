@@ -222,6 +222,7 @@ fn route<Db: InboxDatabase>(
         recipients: recipients.iter().map(|spec| spec.consumer).collect(),
         subscribers,
         ignored: Arc::new(config.ignored.clone()),
+        ignores_unknown_types: source.ignores_unknown_types,
         unrouted: Arc::new(Counters::new(alerts.about(Subject::source(name)))),
         released_at: watch::Sender::default(),
         is_closed: false.into(),

@@ -347,7 +347,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// Acknowledges and drops messages of these types if no handler matches them.
     ///
-    /// By default, a message that matches no handler is dead-lettered.
+    /// By default, a message that matches no handler is dead-lettered. Unlike
+    /// [`SourceConfig::ignore_unknown_types`](crate::SourceConfig::ignore_unknown_types), this also drops replayed
+    /// dead letters of these types.
     ///
     /// # Examples
     ///

@@ -23,7 +23,8 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[must_use = "a message whose outcome is `Retry` must be delivered again"]
 pub enum Outcome {
-    /// No handler matches the message, and its type is [ignored](crate::InboxBuilder::ignore). Nothing was written.
+    /// No handler matches the message, and [its type](crate::InboxBuilder::ignore) or
+    /// [every unknown type](crate::SourceConfig::ignore_unknown_types) is ignored. Nothing was written.
     Ignored,
     /// The message was processed before. Its handler did not run.
     Duplicate,

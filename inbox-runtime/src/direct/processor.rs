@@ -239,7 +239,7 @@ impl<Db: InboxDatabase> Shared<Db> {
             subscribers.push(subscriber);
         }
         if subscribers.is_empty() {
-            return Ok(route.without_handler(envelope).into_iter().collect());
+            return Ok(route.without_handler(envelope, true).into_iter().collect());
         }
         let target = |it| route.target_of_delivery(envelope, type_name.as_deref(), it);
         Ok(subscribers.into_iter().map(target).collect())

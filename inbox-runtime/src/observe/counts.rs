@@ -56,6 +56,10 @@ pub struct Counts {
     pub processed: u64,
     /// Deliveries that were skipped as duplicates, including copies of discarded messages.
     pub duplicates: u64,
+    /// Deliveries that were dropped because of [`InboxBuilder::ignore`](crate::InboxBuilder::ignore) or
+    /// [`SourceConfig::ignore_unknown_types`](crate::SourceConfig::ignore_unknown_types). They belong to no consumer,
+    /// so only the total has them. Local messages are not counted.
+    pub ignored: u64,
     /// Messages that were dead-lettered.
     pub dead_letters: u64,
     /// Messages that were stored for a handler with `mode = "stored"`. The process that later runs the handler counts
@@ -92,6 +96,7 @@ impl Counts {
         Self {
             processed: sum(Event::Processed),
             duplicates: sum(Event::Duplicate),
+            ignored: sum(Event::Ignored),
             dead_letters: sum(Event::DeadLetter),
             stored: sum(Event::Stored),
             parked: sum(Event::Parked),

@@ -5,6 +5,7 @@
 pub(crate) enum Event {
     Processed,
     Duplicate,
+    Ignored,
     DeadLetter,
     Stored,
     Parked,
@@ -19,9 +20,10 @@ pub(crate) enum Event {
 
 impl Event {
     /// Must be in declaration order, because events are used as indexes.
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 13] = [
         Self::Processed,
         Self::Duplicate,
+        Self::Ignored,
         Self::DeadLetter,
         Self::Stored,
         Self::Parked,

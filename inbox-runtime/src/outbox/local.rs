@@ -305,7 +305,7 @@ async fn drop_or_dead_letter<Db: InboxDatabase>(
         Some(name) if subscriptions.any(|it| it.ignored.contains(name)) => return Ok(()),
         Some(name) => FailureText::new(format_args!(
             "no consumer of the local destination takes messages of type {name:?}; add it to the `on` of a handler, \
-             or to the builder's `.ignore([..])`"
+             or to the builder's `.ignore(..)`"
         )),
         None => FailureText::new(
             "the message has no type, and the handlers of its local destination take only some types; publish it with \

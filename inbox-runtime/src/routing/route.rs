@@ -45,6 +45,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) recipients: Recipients,
     /// The types that are acknowledged without a handler.
     pub(crate) ignored: Arc<BTreeSet<String>>,
+    /// Whether a new delivery of any other type is acknowledged without a handler too.
+    pub(crate) ignores_unknown_types: bool,
     /// The counters for messages that no handler takes.
     pub(crate) unrouted: Arc<Counters>,
     /// When an operator last asked to end a transform's hold on the source.
@@ -74,6 +76,7 @@ impl<Db: InboxDatabase> Route<Db> {
             subscribers: self.subscribers.clone(),
             recipients: self.recipients.clone(),
             ignored: Arc::clone(&self.ignored),
+            ignores_unknown_types: self.ignores_unknown_types,
             unrouted: Arc::clone(&self.unrouted),
             released_at: self.released_at.clone(),
             is_closed: false.into(),

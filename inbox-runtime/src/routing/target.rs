@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::route::{Route, Subscriber};
 use crate::db::{FailureText, InboxDatabase, Received, RowKind};
+use crate::observe::Event;
 use crate::process::{
     Connection, Invalid, LeasedRow, Message, Outcome, Registered, dead_letter_invalid,
 };
@@ -72,7 +73,7 @@ impl<Db: InboxDatabase> Route<Db> {
             }
         };
         if targets.is_empty() {
-            targets.extend(self.without_handler(envelope));
+            targets.extend(self.without_handler(envelope, row.is_none()));
         }
         targets
     }
@@ -119,18 +120,28 @@ impl<Db: InboxDatabase> Route<Db> {
         targets
     }
 
-    /// Returns the target of a message that no handler takes, or `None` if its type is ignored.
-    pub(crate) fn without_handler(&self, envelope: &Envelope) -> Option<Target<Db>> {
+    /// Returns the target of a message that no handler takes. If its type is ignored, counts it and returns `None`.
+    ///
+    /// A message is not new if it comes from the database. Somebody wanted it then, so only its name can drop it.
+    pub(crate) fn without_handler(&self, envelope: &Envelope, is_new: bool) -> Option<Target<Db>> {
         // A type from a later place may not be the message's own, so it is no reason to ignore the message.
         if let Some(why) = self.format.unreadable(envelope, &Place::TypeProperty) {
             return Some(Target::unrouted(Invalid::UnreadableType(why)));
         }
         let why = match envelope.type_name().as_deref() {
-            Some(name) if self.ignored.contains(name) => return None,
+            Some(name) if self.ignored.contains(name) || (is_new && self.ignores_unknown_types) => {
+                self.unrouted.count(Event::Ignored);
+                return None;
+            }
+            Some(name) if self.ignores_unknown_types => format!(
+                "no handler takes messages of type {name:?}, only {}, and `ignore_unknown_types` drops only new \
+                 deliveries; add it to the `on` of a handler, or discard this message",
+                self.types_taken()
+            ),
             Some(name) => format!(
                 "no handler takes messages of type {name:?}, only {}; add it to the `on` of a handler, or to the \
-                 builder's `.ignore([..])`, or locate the real type with \
-                 `SourceConfig::new(source).message_type(place)`",
+                 builder's `.ignore(..)`, or drop all such types with `SourceConfig::ignore_unknown_types`, or locate \
+                 the real type with `SourceConfig::new(source).message_type(place)`",
                 self.types_taken()
             ),
             None => format!(

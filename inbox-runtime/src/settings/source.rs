@@ -45,6 +45,7 @@ pub struct SourceConfig {
     pub(crate) tenant: Option<Option<Place>>,
     pub(crate) redelivery_window: Option<Duration>,
     pub(crate) wants_whole_history: bool,
+    pub(crate) ignores_unknown_types: bool,
 }
 
 impl SourceConfig {
@@ -81,6 +82,7 @@ impl SourceConfig {
             tenant: None,
             redelivery_window: None,
             wants_whole_history: false,
+            ignores_unknown_types: false,
         }
     }
 
@@ -141,6 +143,27 @@ impl SourceConfig {
     /// ```
     pub fn message_type<Form>(mut self, places: impl OneOrMany<Place, Form>) -> Self {
         self.format.message_type = Some(places.into_vec());
+        self
+    }
+
+    /// Acknowledges and drops each new delivery whose type no handler of this source takes. By default, it is
+    /// dead-lettered.
+    ///
+    /// Use this for a topic that you share with other teams. Such deliveries are
+    /// [counted](crate::monitor::Counts::ignored), and nothing is stored. A message whose type is missing or unreadable
+    /// is still dead-lettered, and a stored, parked or replayed message is never dropped.
+    ///
+    /// **A process without a handler drops that handler's messages,** as during a deploy or after a rollback. So does a
+    /// typo in `on`. See [Changing a message's shape](crate::guide::changing_messages).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.message_type("header:x-event").ignore_unknown_types();
+    /// ```
+    pub const fn ignore_unknown_types(mut self) -> Self {
+        self.ignores_unknown_types = true;
         self
     }
 

@@ -73,6 +73,11 @@ fn source_methods(source: &SourceConfig) -> impl Iterator<Item = (&'static str, 
         ),
         (format.key.is_some(), "key", "publish with `.key(..)`"),
         (
+            source.ignores_unknown_types,
+            "ignore_unknown_types",
+            "name the types in the builder's `.ignore(..)`",
+        ),
+        (
             format.has_transform(),
             "transform",
             "publish the message as its handlers need it",

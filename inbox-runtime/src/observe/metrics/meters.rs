@@ -35,6 +35,7 @@ impl Meters {
             events: Event::ALL.map(|event| match event {
                 Event::Processed => outcome("processed"),
                 Event::Duplicate => outcome("duplicate"),
+                Event::Ignored => outcome("ignored"),
                 Event::DeadLetter => outcome("dead"),
                 Event::Stored => outcome("stored"),
                 Event::Parked => outcome("parked"),

@@ -45,7 +45,8 @@ pub fn message(id: impl Into<String>, body: &(impl Serialize + ?Sized)) -> Envel
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum TestOutcome {
-    /// No handler matches the message, and its type is [ignored](crate::InboxBuilder::ignore).
+    /// No handler matches the message, and [its type](crate::InboxBuilder::ignore) or
+    /// [every unknown type](crate::SourceConfig::ignore_unknown_types) is ignored.
     Ignored,
     /// The message was already processed, so no handler ran.
     Duplicate,

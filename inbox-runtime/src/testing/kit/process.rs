@@ -291,7 +291,7 @@ impl<Db: InboxDatabase> Process<Db> {
         }
         let is_ignored = type_name
             .as_deref()
-            .is_some_and(|name| route.ignored.contains(name));
+            .is_some_and(|name| route.ignores_unknown_types || route.ignored.contains(name));
         let unreadable = route
             .format
             .unreadable(received.envelope(), &Place::TypeProperty);

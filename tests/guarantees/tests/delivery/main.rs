@@ -38,6 +38,8 @@ mod tenants;
 #[cfg(feature = "servers")]
 mod ticks;
 #[cfg(feature = "servers")]
+mod unknown_types;
+#[cfg(feature = "servers")]
 mod wrapper;
 
 #[cfg(feature = "servers")]
