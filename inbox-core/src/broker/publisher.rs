@@ -62,6 +62,23 @@ pub trait Publisher: Send + Sync {
         "custom"
     }
 
+    /// Validates the settings without connecting. Each returned problem names the value and the remedy.
+    ///
+    /// `build()` fails if its relay's publisher has any. The default implementation returns none.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(publisher: impl inbox_core::adapter::Publisher) {
+    /// for problem in publisher.problems() {
+    ///     eprintln!("configuration error: {problem}");
+    /// }
+    /// # }
+    /// ```
+    fn problems(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Validates a message without contacting the broker. The default implementation accepts every message.
     ///
     /// # Errors
@@ -109,12 +126,12 @@ pub trait Publisher: Send + Sync {
 #[non_exhaustive]
 pub enum PublishError {
     /// The broker received the message but has no queue or topic to route it to.
-    #[error(
-        "the broker cannot route the message to `{destination}`; create that queue or topic, start the consumer that declares it, or correct the name"
-    )]
+    #[error("the broker cannot route the message to `{destination}`: {reason}")]
     Unroutable {
         /// The destination of the message.
         destination: String,
+        /// What is missing, and the remedy.
+        reason: String,
     },
     /// The broker rejected the message but may accept it later, for example if a queue is full or a permission is
     /// missing.
@@ -158,8 +175,11 @@ mod tests {
     impl Publisher for RefusesEmpty {
         async fn publish(&self, to: &str, envelope: &Envelope) -> Result<(), PublishError> {
             if envelope.payload.is_empty() {
-                let destination = to.to_owned();
-                return Err(PublishError::Unroutable { destination });
+                let (destination, reason) = (to.to_owned(), "it is empty".to_owned());
+                return Err(PublishError::Unroutable {
+                    destination,
+                    reason,
+                });
             }
             Ok(())
         }

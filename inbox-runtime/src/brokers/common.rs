@@ -152,7 +152,7 @@ pub(super) fn sole_reader(broker: impl Hash, of: &str) -> Reservation {
 
 /// A [`PublishError`] without its destination, so that `?` can convert any error into it.
 pub(super) enum Unpublished {
-    Unroutable,
+    Unroutable(&'static str),
     Rejected(String),
     Invalid(String),
     Failed(BoxError),
@@ -168,7 +168,10 @@ impl Unpublished {
     pub(super) fn at(self, destination: &str) -> PublishError {
         let destination = destination.to_owned();
         match self {
-            Self::Unroutable => PublishError::Unroutable { destination },
+            Self::Unroutable(reason) => PublishError::Unroutable {
+                destination,
+                reason: reason.to_owned(),
+            },
             Self::Rejected(reason) => PublishError::Rejected {
                 destination,
                 reason,
@@ -183,6 +186,15 @@ impl Unpublished {
             },
         }
     }
+}
+
+/// Rejects a publisher's `confirm_timeout` within which no message could be confirmed.
+pub(super) fn confirm_timeout_problem(limit: Duration) -> Option<String> {
+    (limit < Duration::from_millis(1)).then(|| {
+        format!(
+            "its `confirm_timeout` is {limit:?}; raise it, or remove it to use {CONFIRM_TIMEOUT:?}"
+        )
+    })
 }
 
 /// Rejects a payload that exceeds the broker's known limit.

@@ -277,6 +277,28 @@ pub(super) fn urls(address: &str) -> Vec<&str> {
     urls
 }
 
+/// Rejects a URL whose credentials contain a character that ends the host, so that a part of them would be taken for
+/// it.
+#[cfg(any(feature = "nats", feature = "rabbitmq", feature = "redis"))]
+pub(super) fn check_escaping(url: &str) -> Result<(), String> {
+    let Some((login, _)) = split_scheme(url).1.rsplit_once('@') else {
+        return Ok(());
+    };
+    // After a host, the last `@` may also belong to a virtual host or to an option. No broker's fragment has one.
+    match login.find(['/', '?', '#']).map(|end| login.split_at(end)) {
+        Some((start, rest))
+            if rest.starts_with('#') || !start.rsplit('@').take(1).all(has_plausible_port) =>
+        {
+            Err(format!(
+                "the user or password in {} contains `/`, `?` or `#`; escape them as `%2F`, `%3F` and `%23`, or pass \
+                 the credentials to `Endpoint::user`",
+                redacted(url)
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Formats an address or a list of them for logs. Hides possible secrets, even in a malformed address.
 pub(super) fn redacted(address: &str) -> String {
     let shown = Vec::from_iter(urls(address).into_iter().map(redacted_url));

@@ -51,7 +51,12 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         Err(of_database) => problems.extend_from_slice(of_database),
     }
     let cli_options = cli_options(&config.tables);
-    let publisher = config.publishers.first().filter(|_| config.checks_broker);
+    let mut publisher = config.publishers.first().filter(|_| config.checks_broker);
+    for problem in publisher.map(|it| it.problems()).unwrap_or_default() {
+        problems.push(format!("the relay's publisher: {problem}"));
+        // Its broker's name may be wrong too, and an operator must not be told to accept that.
+        publisher = None;
+    }
     let broker = publisher.map(|it| BrokerName::new(it.as_ref(), config.broker_name.as_deref()));
     let mut unrecorded_broker = None;
     if let (Some(name), Ok(inspection)) = (&broker, &inspection)

@@ -16,10 +16,11 @@ use crate::brokers::common::lock;
 use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
-const BROKERS: &str = "bootstrap.servers";
+pub(super) const BROKERS: &str = "bootstrap.servers";
+pub(super) const BROKERS_ALIAS: &str = "metadata.broker.list";
 const MECHANISM: &str = "sasl.mechanisms";
 const OAUTHBEARER: &str = "OAUTHBEARER";
-const PROTOCOL: &str = "security.protocol";
+pub(super) const PROTOCOL: &str = "security.protocol";
 
 /// How long a client that timed out is polled for the cause.
 const REASON_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -91,9 +92,9 @@ impl Kafka {
 
     /// Sets a librdkafka property for all sources and publishers created from this value.
     ///
-    /// If a source has an invalid property, [`InboxBuilder::build`](crate::InboxBuilder::build) fails. TLS and SCRAM
-    /// require the `tls` feature. For `gssapi`, `zstd` or a CMake build, add `rdkafka` to your dependencies and
-    /// enable the corresponding feature there.
+    /// If a property is invalid, [`InboxBuilder::build`](crate::InboxBuilder::build) fails. TLS and SCRAM require the
+    /// `tls` feature. For `gssapi` or a CMake build, add `rdkafka` to your dependencies and enable the corresponding
+    /// feature there.
     ///
     /// `topic.metadata.refresh.interval.ms` defaults to 10 seconds, so that clients soon notice new partitions and
     /// leaders.
@@ -154,7 +155,7 @@ impl Kafka {
     pub(super) fn problems(&self, own: &Settings) -> Vec<String> {
         let problem = |endpoint| apply(endpoint, &mut ClientConfig::new()).err();
         let mut problems = Vec::from_iter(self.locator.fixed().and_then(problem));
-        if let Some((name, value)) = self.setting(own, &[BROKERS, "metadata.broker.list"]) {
+        if let Some((name, value)) = self.setting(own, &[BROKERS, BROKERS_ALIAS]) {
             problems.push(format!(
                 "the Kafka setting `{name}` is {}: remove it, and pass the brokers to `Kafka::new` or return them from \
                  the provider",

@@ -128,8 +128,8 @@ impl Member {
             }
             // The client would refetch these records forever and block their partition.
             Code::NotImplemented => {
-                "this build does not support the records' compression: add `rdkafka` to your dependencies and enable \
-                 its feature `zstd`"
+                "librdkafka does not support the records' format or compression: update it, or move the group's offset \
+                 past them"
             }
             Code::BadCompression | Code::BadMessage => {
                 "records are corrupt: move the group's offset past them, or repair the log"

@@ -8,15 +8,17 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use inbox_core::adapter::{PublishError, Publisher};
 use inbox_core::{BoxError, Envelope};
-use rdkafka::config::FromClientConfigAndContext as _;
+use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _, RDKafkaLogLevel};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::message::OwnedHeaders;
-use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::producer::{BaseProducer, FutureProducer, FutureRecord};
 
-use super::broker::{Kafka, Settings, config_error, is_on};
+use super::broker::{BROKERS, BROKERS_ALIAS, Kafka, PROTOCOL, Settings, config_error, is_on};
 use super::context::Context;
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size, connected_within, lock};
+use crate::brokers::common::{
+    CONFIRM_TIMEOUT, Unpublished, check_size, confirm_timeout_problem, connected_within, lock,
+};
 
 /// Without a minimum, an outage would create a new client for each waiting message.
 const MIN_LIFETIME: Duration = Duration::from_secs(2);
@@ -94,7 +96,10 @@ impl Kafka {
 impl KafkaPublisher {
     /// Sets a librdkafka property for this publisher, overriding [`Kafka::set`].
     ///
-    /// Publishing fails if you disable `enable.idempotence` or set `acks` to anything other than `all`.
+    /// [`InboxBuilder::build`](crate::InboxBuilder::build) fails if a property is invalid, if you disable
+    /// `enable.idempotence`, or if you set `acks` to anything other than `all`.
+    ///
+    /// `compression.type` can be `gzip`, `snappy`, `lz4` or `zstd`.
     ///
     /// # Examples
     ///
@@ -134,21 +139,11 @@ impl KafkaPublisher {
         if let Some(producer) = &*slot {
             return Ok(producer.clone());
         }
-        if let Some((name, value)) = self.setting(&["enable.idempotence"])
-            && !is_on(value)
-        {
-            return Err(contradiction(name, value).into());
+        // A publisher that is used without an inbox has not been checked.
+        if let Some(problem) = self.contradictions().pop() {
+            return Err(problem.into());
         }
-        if let Some((name, value)) = self.setting(&["acks", "request.required.acks"])
-            && !["all", "-1"].contains(&value)
-        {
-            return Err(contradiction(name, value).into());
-        }
-        let limit = self.confirm_timeout.as_millis().to_string();
-        let mut defaults = DEFAULTS.to_vec();
-        defaults.push(("message.timeout.ms", &limit));
-        let config = self.cluster.config(&defaults, &self.settings);
-        let (config, token) = self.cluster.locate(config).await?;
+        let (config, token) = self.cluster.locate(self.config()).await?;
         let context = Context::new(token);
         let is_stale = Arc::clone(&context.is_stale);
         let connection_error = Arc::clone(&context.connection_error);
@@ -165,6 +160,60 @@ impl KafkaPublisher {
             .clone())
     }
 
+    fn config(&self) -> ClientConfig {
+        let limit = self.confirm_timeout.as_millis().to_string();
+        let mut defaults = DEFAULTS.to_vec();
+        defaults.push(("message.timeout.ms", &limit));
+        self.cluster.config(&defaults, &self.settings)
+    }
+
+    /// Describes the settings that librdkafka accepts, but with which the outbox would not work.
+    fn contradictions(&self) -> Vec<String> {
+        const UNSAFE: &str = "can lose or duplicate messages";
+        let idempotence = self.setting(&["enable.idempotence"]);
+        let acks = self.setting(&["acks", "request.required.acks"]);
+        let only_errors = self.setting(&["delivery.report.only.error"]);
+        [
+            (idempotence.filter(|(_, value)| !is_on(value)), UNSAFE),
+            (
+                acks.filter(|(_, value)| !["all", "-1"].contains(value)),
+                UNSAFE,
+            ),
+            (
+                only_errors.filter(|(_, value)| is_on(value)),
+                "hides the broker's confirmations",
+            ),
+            (
+                self.setting(&["transactional.id"]),
+                "makes every publish outside a Kafka transaction fail",
+            ),
+        ]
+        .into_iter()
+        .filter_map(|(setting, effect)| {
+            let (name, value) = setting?;
+            Some(format!(
+                "the Kafka setting `{name}` is `{value}`, which {effect}: remove it"
+            ))
+        })
+        .collect()
+    }
+
+    /// Creates a client without brokers, because librdkafka compares a producer's settings with each other only then.
+    fn client_problem(&self) -> Option<String> {
+        let mut config = self.config();
+        let created = config.create_native_config().and_then(|_| {
+            // The credentials may come from a provider. The client would also warn that it has no brokers.
+            config
+                .set(PROTOCOL, "plaintext")
+                .set_log_level(RDKafkaLogLevel::Emerg);
+            config
+                .remove(BROKERS)
+                .remove(BROKERS_ALIAS)
+                .create::<BaseProducer>()
+        });
+        created.err().map(|error| config_error(&error))
+    }
+
     async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
         let headers = self.checked_headers(envelope)?;
         let producer = connected_within(self.confirm_timeout, self.producer()).await?;
@@ -178,7 +227,7 @@ impl KafkaPublisher {
         };
         Err(match error.rdkafka_error_code() {
             Some(Code::UnknownTopicOrPartition | Code::UnknownTopic | Code::InvalidTopic) => {
-                Unpublished::Unroutable
+                Unpublished::Unroutable("the topic does not exist; create it, or correct the name")
             }
             Some(
                 code @ (Code::MessageSizeTooLarge
@@ -217,12 +266,6 @@ impl KafkaPublisher {
     }
 }
 
-fn contradiction(name: &str, value: &str) -> String {
-    format!(
-        "the Kafka setting `{name}` is `{value}`, which can lose or duplicate messages: remove it"
-    )
-}
-
 impl fmt::Debug for KafkaPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KafkaPublisher")
@@ -241,6 +284,16 @@ impl Publisher for KafkaPublisher {
 
     fn broker_name(&self) -> String {
         self.cluster.locator.broker_name("kafka")
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let mut problems = self.cluster.problems(&self.settings);
+        problems.extend(confirm_timeout_problem(self.confirm_timeout));
+        match self.contradictions() {
+            found if found.is_empty() => problems.extend(self.client_problem()),
+            found => problems.extend(found),
+        }
+        problems
     }
 
     fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {

@@ -62,7 +62,8 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// headers `message-id`, `message-type`, `content-type` and `correlation-id` also fill the corresponding fields.
 ///
 /// The message id is a CloudEvent's `source` and `id`, or else the header `message-id` or `id`. The topic, partition
-/// and offset are never used, because a producer that retries writes a second record at a different offset.
+/// and offset are used only if you choose [`Place::BrokerId`], because a producer that retries writes a second record
+/// at a different offset.
 ///
 /// A record with a null value (a tombstone) has an empty payload and the header `kafka-tombstone`. A handler that takes
 /// an `Option` receives `None`; for other handlers, decoding fails. Use [`skip_null_bodies`](Self::skip_null_bodies) to
@@ -94,8 +95,7 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// # Compression
 ///
-/// Gzip, Snappy and LZ4 are supported by default. For Zstandard, add `rdkafka` to your dependencies and enable its
-/// `zstd` feature. Without it, the source goes down at the first such record and reports the reason.
+/// The source reads all four of Kafka's codecs: gzip, Snappy, LZ4 and Zstandard.
 ///
 /// # Rebalances
 ///

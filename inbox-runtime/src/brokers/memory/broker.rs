@@ -360,7 +360,10 @@ impl Publisher for MemoryBroker {
 
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         if destination.is_empty() {
-            return Err(Unpublished::Unroutable.at(destination));
+            return Err(Unpublished::Unroutable(
+                "the queue does not exist; create it, or correct the name",
+            )
+            .at(destination));
         }
         let mut envelope = envelope.clone();
         envelope.broker_id = None;

@@ -9,7 +9,7 @@ use inbox_core::adapter::SourceError;
 use percent_encoding::percent_decode_str;
 
 use super::connection::{Connection, LastError};
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, redacted};
+use crate::brokers::endpoint::{Credentials, Endpoint, Locator, check_escaping, redacted};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -148,6 +148,7 @@ impl Nats {
             let wrong = |why: &str, remedy: &str| {
                 format!("the NATS URL {} {why}; {remedy}", redacted(urls))
             };
+            check_escaping(url)?;
             // The parser's error could contain the password.
             let address: ServerAddr = url.parse().map_err(|_| wrong("cannot be parsed", FORM))?;
             if !matches!(address.scheme(), "nats" | "tls") {

@@ -13,7 +13,9 @@ use inbox_core::adapter::{PublishError, Publisher, SourceError};
 use super::broker::Nats;
 use super::connection::{self, ApiError, Connection};
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, connected_within};
+use crate::brokers::common::{
+    CONFIRM_TIMEOUT, Unpublished, confirm_timeout_problem, connected_within,
+};
 
 /// A [`Publisher`] that sends messages to JetStream and waits until a stream has stored them.
 ///
@@ -164,7 +166,9 @@ fn checked_headers(subject: &str, envelope: &Envelope) -> Result<HeaderMap, Unpu
 async fn explain_no_responders(connection: &Connection, subject: &str) -> Unpublished {
     let filter = serde_json::json!({ "subject": subject });
     match connection.request("STREAM.NAMES", Some(&filter)).await {
-        Ok(streams) if streams["total"] == 0 => Unpublished::Unroutable,
+        Ok(streams) if streams["total"] == 0 => Unpublished::Unroutable(
+            "no stream listens on the subject; create one, or correct the name",
+        ),
         Ok(_) => "the subject's stream is not responding".into(),
         Err(error) => error.into(),
     }
@@ -178,6 +182,12 @@ impl Publisher for JetStreamPublisher {
 
     fn broker_name(&self) -> String {
         self.broker.locator.broker_name("nats")
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let mut problems = self.broker.problems();
+        problems.extend(confirm_timeout_problem(self.confirm_timeout));
+        problems
     }
 
     fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {

@@ -13,7 +13,9 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::amqp::{is_soft, reason};
 use super::wire;
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted, urls};
+use crate::brokers::endpoint::{
+    Credentials, Endpoint, Locator, ONLY_NATS, check_escaping, redacted, urls,
+};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 /// Applies unless the URL sets `connection_timeout`, in milliseconds.
@@ -67,7 +69,7 @@ impl RabbitMq {
     /// node fails or has not responded for a second. The URLs must have the same scheme and virtual host. A URL without
     /// credentials uses those of the first URL that has any.
     ///
-    /// This does not parse the URL or connect. If a source has an invalid URL,
+    /// This does not parse the URL or connect. If a source or a relay has an invalid URL,
     /// [`InboxBuilder::build`](crate::InboxBuilder::build) fails.
     ///
     /// # Examples
@@ -160,6 +162,7 @@ impl RabbitMq {
         let wrong =
             |why: &str, remedy: &str| format!("the RabbitMQ URL {} {why}: {remedy}", redacted(url));
         const FORM: &str = "write it as `amqp://user:password@host:port/vhost`";
+        check_escaping(url)?;
         if url
             .rsplit('@')
             .next()

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::amqp::{is_soft, reason, short};
 use super::broker::RabbitMq;
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, lock};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, confirm_timeout_problem, lock};
 
 /// The maximum number of unconfirmed messages per destination, and per publisher. The difference keeps a queue that
 /// sends no confirms from taking every channel.
@@ -31,8 +31,8 @@ const FRAME_OVERHEAD: usize = 512;
 /// A [`Publisher`] for RabbitMQ, created by [`RabbitMq::publisher`].
 ///
 /// Messages are persistent and mandatory, and each publish waits for a publisher confirm. A message that reaches no
-/// queue fails with [`Unroutable`](PublishError::Unroutable). If no confirm arrives, the publish fails, although the
-/// server may have stored the message.
+/// queue fails with [`Unroutable`](PublishError::Unroutable), unless you [allow that](Self::allow_unrouted). If no
+/// confirm arrives, the publish fails, although the server may have stored the message.
 ///
 /// The publisher connects on its first publish, and reconnects on the next publish after a lost connection or a
 /// timeout. Up to 32 messages per destination can be unconfirmed at a time. Clones share the connection.
@@ -62,6 +62,8 @@ const FRAME_OVERHEAD: usize = 512;
 pub struct RabbitMqPublisher {
     broker: RabbitMq,
     confirm_timeout: Duration,
+    /// The exchanges whose messages need not reach a queue.
+    unrouted_exchanges: Vec<String>,
     pool: Arc<tokio::sync::Mutex<Option<Arc<ChannelPool>>>>,
 }
 
@@ -85,6 +87,7 @@ impl RabbitMq {
         RabbitMqPublisher {
             broker: self.clone(),
             confirm_timeout: CONFIRM_TIMEOUT,
+            unrouted_exchanges: Vec::new(),
             pool: Arc::default(),
         }
     }
@@ -106,6 +109,34 @@ impl RabbitMqPublisher {
     pub const fn confirm_timeout(mut self, limit: Duration) -> Self {
         self.confirm_timeout = limit;
         self
+    }
+
+    /// Counts a message for `exchange` as published even if it reaches no queue. Call this once for each exchange.
+    ///
+    /// Use this for events that need no subscriber. By default, such a message is
+    /// [`Unroutable`](PublishError::Unroutable), and holds up the later messages with its key. That still applies if
+    /// the exchange does not exist. `build()` rejects the default exchange, whose messages are each meant for a queue.
+    ///
+    /// **A subscriber misses whatever is published before it binds its queue,** and a typo in a routing key goes
+    /// unnoticed. See [the guide](crate::guide::outbox#events-without-subscribers).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
+    /// // Applies to destinations such as `shop/order.viewed`.
+    /// let publisher = broker.publisher().allow_unrouted("shop");
+    /// ```
+    #[must_use]
+    pub fn allow_unrouted(mut self, exchange: impl Into<String>) -> Self {
+        self.unrouted_exchanges.push(exchange.into());
+        self
+    }
+
+    /// Returns `true` if a message for `destination` must reach a queue.
+    fn is_mandatory(&self, destination: &str) -> bool {
+        let (exchange, _) = route(destination);
+        is_default(exchange) || !self.unrouted_exchanges.iter().any(|it| it == exchange)
     }
 
     async fn pool(&self) -> Result<Arc<ChannelPool>, SourceError> {
@@ -143,7 +174,13 @@ impl RabbitMqPublisher {
         let sending = async {
             let pool = self.pool().await?;
             used = Some(Arc::clone(&pool));
-            pool.send(destination, properties, payload).await
+            pool.send(
+                destination,
+                self.is_mandatory(destination),
+                properties,
+                payload,
+            )
+            .await
         };
         if let Ok(sent) = tokio::time::timeout(limit, sending).await {
             return sent;
@@ -185,6 +222,7 @@ impl ChannelPool {
     async fn send(
         &self,
         destination: &str,
+        mandatory: bool,
         (properties, size): (BasicProperties, usize),
         payload: &[u8],
     ) -> Result<(), Unpublished> {
@@ -200,7 +238,7 @@ impl ChannelPool {
         }
         let channel = self.channel().await.map_err(classify)?;
         let options = BasicPublishOptions {
-            mandatory: true,
+            mandatory,
             immediate: false,
         };
         let sending = channel.basic_publish(exchange, routing_key, options, payload, properties);
@@ -212,7 +250,15 @@ impl ChannelPool {
         }
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
-            Confirmation::Ack(Some(_returned)) => Err(Unpublished::Unroutable),
+            Confirmation::Ack(Some(_returned)) if route(destination).0.is_empty() => {
+                Err(Unpublished::Unroutable(
+                    "the queue does not exist; create it, start the consumer that declares it, or correct the name",
+                ))
+            }
+            Confirmation::Ack(Some(_returned)) => Err(Unpublished::Unroutable(
+                "no queue is bound with that routing key; bind one, correct the name, or call `allow_unrouted` on \
+                 the publisher if the exchange's messages need no subscriber",
+            )),
             Confirmation::Nack(_) => Err(Unpublished::Rejected(
                 "a queue is full or unavailable".to_owned(),
             )),
@@ -249,6 +295,7 @@ impl fmt::Debug for RabbitMqPublisher {
         f.debug_struct("RabbitMqPublisher")
             .field("broker", &self.broker)
             .field("confirm_timeout", &self.confirm_timeout)
+            .field("unrouted_exchanges", &self.unrouted_exchanges)
             .finish_non_exhaustive()
     }
 }
@@ -264,6 +311,22 @@ fn route(destination: &str) -> (&str, &str) {
     destination.split_once('/').unwrap_or(("", destination))
 }
 
+/// The default exchange has no name. Permissions and the management UI call it `amq.default`.
+fn is_default(exchange: &str) -> bool {
+    matches!(exchange, "" | "amq.default")
+}
+
+fn exchange_problem(exchange: &str) -> Option<String> {
+    let problem = if is_default(exchange) {
+        "names the default exchange, where a message without a queue would be lost; remove it"
+    } else if exchange.contains('/') {
+        "names a destination; pass only the exchange, which is the part before the first `/`"
+    } else {
+        return None;
+    };
+    Some(format!("`allow_unrouted({exchange:?})` {problem}"))
+}
+
 fn checked_route(destination: &str) -> Result<(ShortString, ShortString), Unpublished> {
     let (exchange, routing_key) = route(destination);
     let checked = |name| {
@@ -275,8 +338,7 @@ fn checked_route(destination: &str) -> Result<(ShortString, ShortString), Unpubl
 fn classify(error: lapin::Error) -> Unpublished {
     let is = |kind| is_soft(&error, &kind);
     if is(AMQPSoftError::NOTFOUND) {
-        // The exchange does not exist.
-        Unpublished::Unroutable
+        Unpublished::Unroutable("the exchange does not exist; declare it, or correct the name")
     } else if is(AMQPSoftError::ACCESSREFUSED) {
         Unpublished::Rejected(reason(&error))
     } else if is(AMQPSoftError::PRECONDITIONFAILED) {
@@ -295,6 +357,17 @@ impl Publisher for RabbitMqPublisher {
 
     fn broker_name(&self) -> String {
         self.broker.locator.broker_name("rabbitmq")
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let mut problems = self.broker.problems();
+        problems.extend(confirm_timeout_problem(self.confirm_timeout));
+        problems.extend(
+            self.unrouted_exchanges
+                .iter()
+                .filter_map(|it| exchange_problem(it)),
+        );
+        problems
     }
 
     fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {

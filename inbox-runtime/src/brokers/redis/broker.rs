@@ -13,7 +13,9 @@ use redis::{
 };
 
 use super::sentinel::find_primary;
-use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted, urls};
+use crate::brokers::endpoint::{
+    Credentials, Endpoint, Locator, ONLY_NATS, check_escaping, redacted, urls,
+};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -249,6 +251,7 @@ async fn open(
 }
 
 fn parse(url: &str) -> Result<ConnectionInfo, String> {
+    check_escaping(url)?;
     // The client's error may quote the URL.
     url.parse().map_err(|_| {
         format!(

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::broker::Redis;
 use super::{cluster, message};
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, confirm_timeout_problem};
 
 /// Every server accepts an entry up to this size, because its limits cannot be set below 1 MiB.
 const LARGE: usize = 768 * 1024;
@@ -205,7 +205,7 @@ impl RedisPublisher {
         // Reconnect after a timeout, and after a failover, when the old primary stays connected but rejects writes. If
         // the lock is taken, its holder is either connecting or about to fail too.
         let has_failed = |result: &Result<(), Unpublished>| {
-            !matches!(result, Ok(()) | Err(Unpublished::Unroutable))
+            !matches!(result, Ok(()) | Err(Unpublished::Unroutable(_)))
         };
         if results.iter().any(has_failed)
             && let Ok(mut slot) = self.connection.try_lock()
@@ -265,6 +265,12 @@ impl Publisher for RedisPublisher {
         self.broker.name()
     }
 
+    fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::from_iter(self.broker.problem());
+        problems.extend(confirm_timeout_problem(self.confirm_timeout));
+        problems
+    }
+
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let responses = self
             .publish_all(destination, std::slice::from_ref(envelope))
@@ -308,13 +314,14 @@ impl Publisher for RedisPublisher {
 
 fn confirmed(response: Response) -> Result<(), Unpublished> {
     let entry = response.map_err(|error| classify(&error))?;
-    entry.map(drop).ok_or(Unpublished::Unroutable)
+    entry.map(drop).ok_or(Unpublished::Unroutable(
+        "the stream does not exist; start the consumer that creates it, or correct the name",
+    ))
 }
 
 fn classify(error: &RedisError) -> Unpublished {
     match error.code() {
-        // The key holds a value that is not a stream.
-        Some("WRONGTYPE") => Unpublished::Unroutable,
+        Some("WRONGTYPE") => Unpublished::Unroutable("the key is not a stream; correct the name"),
         Some("NOPERM" | "OOM") => Unpublished::Rejected(error.to_string()),
         _ => cluster::explain(error).into(),
     }

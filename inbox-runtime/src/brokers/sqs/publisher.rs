@@ -11,7 +11,7 @@ use inbox_core::adapter::{PublishError, Publisher};
 
 use super::broker::{BATCH, Sqs, describe, entry_result, is_fifo};
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, check_size, confirm_timeout_problem};
 
 /// The request size that every SQS implementation accepts. A larger message is sent alone, so it fails alone.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -119,9 +119,9 @@ impl SqsPublisher {
                     }
                 })
             }
-            Ok(Err(SdkError::ServiceError(error))) if error.err().is_queue_does_not_exist() => {
-                Err(Unpublished::Unroutable)
-            }
+            Ok(Err(SdkError::ServiceError(error))) if error.err().is_queue_does_not_exist() => Err(
+                Unpublished::Unroutable("the queue does not exist; create it, or correct the URL"),
+            ),
             Ok(Err(error @ SdkError::ServiceError(response)))
                 if response.err().is_batch_request_too_long() =>
             {
@@ -178,6 +178,10 @@ impl Publisher for SqsPublisher {
     fn broker_name(&self) -> String {
         let region = self.sqs.client.config().region();
         region.map_or_else(|| "sqs".to_owned(), |region| format!("sqs:{region}"))
+    }
+
+    fn problems(&self) -> Vec<String> {
+        Vec::from_iter(confirm_timeout_problem(self.confirm_timeout))
     }
 
     fn check(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {

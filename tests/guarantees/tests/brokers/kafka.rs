@@ -558,27 +558,29 @@ async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
     }
 }
 
-/// The broker compresses records that are published uncompressed.
+/// The broker compresses one record. A publisher compresses the other, which only pays off with its padding.
 #[tokio::test(flavor = "multi_thread")]
-async fn compressed_records_are_read_or_the_missing_codec_is_reported() {
+async fn every_codec_is_read_and_written() {
     let sandbox = Postgres::fresh(8).await;
     let brokers = environment("KAFKA_BROKERS");
     for codec in ["gzip", "snappy", "lz4", "zstd"] {
-        let topic = TestTopic::on(&brokers, 1, &[("compression.type", codec)]).await;
+        // The broker applies this limit to the compressed size.
+        let settings = [("compression.type", codec), ("max.message.bytes", "10000")];
+        let topic = TestTopic::on(&brokers, 1, &settings).await;
         topic.publish(order(codec)).await;
+        let (publisher, id) = (
+            topic.publisher.clone().set("compression.type", codec),
+            format!("own-{codec}"),
+        );
+        let padded = order(&id).header("padding", "x".repeat(50_000));
+        publisher.publish(&topic.name, &padded).await.unwrap();
+
         let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
         let running = builder.start().await;
-        let monitor = running.monitor();
-        if codec == "zstd" {
-            eventually("the feature is named", || async {
-                format!("{:?}", monitor.health()).contains("feature `zstd`")
-            })
-            .await;
-        } else {
-            topic.until_committed().await;
-            sandbox.assert_stored_once(codec).await;
-        }
+        topic.until_committed().await;
         running.stop().await;
+        sandbox.assert_stored_once(codec).await;
+        sandbox.assert_stored_once(&id).await;
     }
 }
 

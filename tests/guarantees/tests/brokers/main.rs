@@ -9,6 +9,7 @@ mod history;
 mod kafka;
 mod nats;
 mod permissions;
+mod publishers;
 mod rabbitmq;
 mod rabbitmq_adapter;
 mod rabbitmq_queues;

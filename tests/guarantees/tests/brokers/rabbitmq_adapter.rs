@@ -996,7 +996,9 @@ async fn each_confirm_goes_to_its_own_message() {
     for task in tasks {
         let (n, answer) = task.await.unwrap();
         match (n % 4, &answer) {
-            (0, Err(PublishError::Unroutable { destination })) => assert_eq!(*destination, nowhere),
+            (0, Err(PublishError::Unroutable { destination, .. })) => {
+                assert_eq!(*destination, nowhere)
+            }
             (1, Err(PublishError::Unroutable { .. })) | (2 | 3, Ok(())) => {}
             _ => panic!("{n}: {answer:?}"),
         }

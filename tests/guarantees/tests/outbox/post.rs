@@ -36,7 +36,10 @@ impl Fault {
                 destination,
                 reason,
             },
-            Self::Unroutable => PublishError::Unroutable { destination },
+            Self::Unroutable => PublishError::Unroutable {
+                destination,
+                reason: "the queue does not exist".to_owned(),
+            },
             Self::Down | Self::Unconfirmed | Self::Hanging | Self::Slow => PublishError::Failed {
                 destination,
                 source: reason.into(),

@@ -106,7 +106,10 @@ impl Publisher for Rejecting {
                 destination,
                 reason,
             }),
-            (Release::Old, Some("unroutable-1")) => Err(PublishError::Unroutable { destination }),
+            (Release::Old, Some("unroutable-1")) => Err(PublishError::Unroutable {
+                destination,
+                reason: "the queue does not exist".to_owned(),
+            }),
             _ => Publisher::publish(&self.0, to, envelope).await,
         }
     }
