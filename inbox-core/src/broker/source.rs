@@ -14,7 +14,7 @@ use super::gap::Gap;
 use super::reservation::Reservation;
 use super::settle::Settle;
 use crate::error::BoxError;
-use crate::message::Place;
+use crate::message::{Envelope, Place};
 
 /// A source of messages, such as a queue, topic or stream.
 ///
@@ -125,6 +125,28 @@ pub trait Source: Send + Sync + 'static {
     /// ```
     fn id_origin(&self) -> Option<String> {
         None
+    }
+
+    /// Derives from a message's payload and headers what this source would derive from a real delivery.
+    ///
+    /// The test kit calls this for each message, because it replaces the source with an in-memory queue. Implement it
+    /// if your source unwraps payloads, or reads an envelope's fields from the headers or the body. Keep the fields
+    /// for which you find no value. The default implementation returns `message`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::Envelope;
+    /// # struct Feed;
+    /// # impl Feed {
+    /// fn read(&self, mut message: Envelope) -> Envelope {
+    ///     message.message_type = message.text_at("/event").or(message.message_type);
+    ///     message
+    /// }
+    /// # }
+    /// ```
+    fn read(&self, message: Envelope) -> Envelope {
+        message
     }
 
     /// Validates the configuration without connecting. Each returned problem names the value and the remedy.

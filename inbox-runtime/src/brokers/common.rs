@@ -135,6 +135,19 @@ pub(super) fn property(headers: &Headers, name: &str) -> Option<String> {
     values.all(|other| other == first).then(|| text.to_owned())
 }
 
+/// Sets the id, type, content type and correlation id from the headers with these names, where those are present.
+pub(super) fn read_properties(envelope: &mut Envelope, names: [&str; 4]) {
+    let properties = [
+        &mut envelope.id,
+        &mut envelope.message_type,
+        &mut envelope.content_type,
+        &mut envelope.correlation_id,
+    ];
+    for (value, name) in properties.into_iter().zip(names) {
+        *value = property(&envelope.headers, name).or(value.take());
+    }
+}
+
 /// Returns `true` if a message's identity would depend on the broker's key. A transform may put a tenant there.
 pub(super) fn identifies_by_key(purpose: Purpose, places: &[Place], is_transformed: bool) -> bool {
     let mut parts = places.iter().flat_map(Place::flatten);

@@ -1,12 +1,12 @@
 //! Adapts an application's configuration for the test kit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::__internal::StatementFault;
 use inbox_core::Place;
-use inbox_core::adapter::{Capabilities, Peer};
+use inbox_core::adapter::{Capabilities, Peer, Source};
 use inbox_core::schema::Tables;
 
 use super::builder::InboxBuilder;
@@ -17,6 +17,14 @@ use crate::process::listens_to;
 use crate::settings::{Durability, SourceConfig};
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {
+    /// Returns the application's sources, by name.
+    pub(crate) fn real_sources(&self) -> HashMap<String, Arc<dyn Source>> {
+        let sources = self.config.all_sources();
+        sources
+            .filter_map(|(name, source)| Some((name.to_owned(), source.broker.clone()?)))
+            .collect()
+    }
+
     /// Keeps the handlers, but uses tables with `prefix` and replaces each source with a queue of `broker`.
     pub(crate) fn for_test(
         mut self,

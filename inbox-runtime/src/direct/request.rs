@@ -19,8 +19,8 @@ use super::wrapper::Only;
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct ProcessRequest {
-    pub(super) envelope: Envelope,
-    pub(super) source: Option<String>,
+    pub(crate) envelope: Envelope,
+    pub(crate) source: Option<String>,
     pub(super) is_redelivered: bool,
     pub(super) only: Option<Only>,
 }

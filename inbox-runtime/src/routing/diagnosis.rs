@@ -15,6 +15,10 @@ use crate::process::Invalid;
 /// The limit for further problems, which leaves room for the inventory if a source has many handlers.
 const MAX_FURTHER: usize = 6;
 
+const UNLABELED_EVENT: &str = "the body looks like a structured CloudEvent, but the content type does not say so; set \
+    it in the producer, or if all messages of the source are such events, add this to its `SourceConfig`: \
+    `.id(\"cloudevents\").transform(|it| async { Ok(it.content_type(\"application/cloudevents+json\")) })`";
+
 impl<Db: InboxDatabase> Route<Db> {
     /// Returns the text for the log and the dead letter. Without a `handler`, all those of the source are considered.
     pub(crate) fn explain(
@@ -26,6 +30,15 @@ impl<Db: InboxDatabase> Route<Db> {
         // The places refer to the result of the transform.
         if matches!(first, Invalid::Untransformed(_)) {
             return first.text();
+        }
+        // The other problems follow from this one, and their remedies would treat the whole event as its data.
+        if handler.is_none_or(|spec| self.id_of(envelope, spec.id).is_err())
+            && is_unlabeled_event(envelope)
+        {
+            return FailureText::new(format_args!(
+                "{UNLABELED_EVENT}. As a plain message, {}",
+                first.text().as_str()
+            ));
         }
         let specs = match handler {
             Some(spec) => vec![spec],
@@ -89,6 +102,13 @@ impl<Db: InboxDatabase> Route<Db> {
         };
         Invalid::Incomplete(DeadLetterReason::NoOrderingKey, text)
     }
+}
+
+/// Only chooses the wording of an error. A guess must not decide how a message is identified.
+fn is_unlabeled_event(envelope: &Envelope) -> bool {
+    let attributes = ["/specversion", "/source", "/id", "/type"];
+    !envelope.is_structured_cloud_event()
+        && attributes.iter().all(|it| envelope.text_at(it).is_some())
 }
 
 /// Adds the setting that fixes a problem. The texts of the others already have it.

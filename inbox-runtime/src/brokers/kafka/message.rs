@@ -8,13 +8,14 @@ use bytes::Bytes;
 use inbox_core::Envelope;
 use rdkafka::message::{Header, Headers, Message, OwnedHeaders};
 
-use crate::brokers::common::property;
+use crate::brokers::common::read_properties;
 
 /// Kafka has no message properties, so they travel in headers.
 pub(super) const ID: &str = "message-id";
 const TYPE: &str = "message-type";
 const CORRELATION_ID: &str = "correlation-id";
 const CONTENT_TYPE: &str = "content-type";
+pub(super) const PROPERTIES: [&str; 4] = [ID, TYPE, CONTENT_TYPE, CORRELATION_ID];
 
 /// Headers for the parts of a record that an envelope has no field for.
 const KEY: &str = "kafka-key";
@@ -41,11 +42,8 @@ pub(super) fn envelope(record: &impl Message, ordered_by: OrderedBy) -> Envelope
             None => envelope.headers.push_null(key),
         }
     }
-    envelope.id = property(&envelope.headers, ID);
+    read_properties(&mut envelope, PROPERTIES);
     envelope.broker_id = Some(broker_id(record));
-    envelope.message_type = property(&envelope.headers, TYPE);
-    envelope.content_type = property(&envelope.headers, CONTENT_TYPE);
-    envelope.correlation_id = property(&envelope.headers, CORRELATION_ID);
     envelope.key = match ordered_by {
         OrderedBy::Key => record.key().map(key),
         OrderedBy::Partition => Some(format!("{}/{}", record.topic(), record.partition())),

@@ -10,16 +10,18 @@ use inbox_core::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Purpose, QueueDepth, Reservation,
     Source, SourceError,
 };
-use inbox_core::{BoxError, Place};
+use inbox_core::{BoxError, Envelope, Place};
 use rdkafka::config::ClientConfig;
 
 use super::broker::{Kafka, Settings, config_error, is_on};
 use super::member::{Fencing, Options};
-use super::message::{ID, OrderedBy};
+use super::message::{ID, OrderedBy, PROPERTIES};
 use super::observer::{Group, Observer};
 use super::topic::Topics;
 use super::{assignment, topic};
-use crate::brokers::common::{IdleConnection, Skipped, identifies_by_key, lock, sole_reader};
+use crate::brokers::common::{
+    IdleConnection, Skipped, identifies_by_key, lock, read_properties, sole_reader,
+};
 use crate::one_or_many::OneOrMany;
 
 const MAX_TOPIC_BYTES: usize = 249;
@@ -58,7 +60,7 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// # Messages
 ///
-/// The [`Envelope`](inbox_core::Envelope) contains the record's headers, key, timestamp and unmodified value. The
+/// The [`Envelope`] contains the record's headers, key, timestamp and unmodified value. The
 /// headers `message-id`, `message-type`, `content-type` and `correlation-id` also fill the corresponding fields.
 ///
 /// The message id is a CloudEvent's `source` and `id`, or else the header `message-id` or `id`. The topic, partition
@@ -227,7 +229,7 @@ impl KafkaSource {
     /// Each record starts after the previous one has finished or was parked in the database. By default, only records
     /// with the same key are ordered.
     ///
-    /// [`Envelope::key`](inbox_core::Envelope::key) becomes `topic/partition`, and the record's own key moves to the
+    /// [`Envelope::key`] becomes `topic/partition`, and the record's own key moves to the
     /// header `kafka-key`.
     ///
     /// # Examples
@@ -442,6 +444,11 @@ impl Source for KafkaSource {
             Reservation::new(cluster, description)
         });
         topics.chain(instance).collect()
+    }
+
+    fn read(&self, mut message: Envelope) -> Envelope {
+        read_properties(&mut message, PROPERTIES);
+        message
     }
 
     fn problems(&self) -> Vec<String> {

@@ -9,7 +9,7 @@ use inbox_core::__internal::CLOUD_EVENTS_JSON;
 use inbox_core::Envelope;
 use inbox_core::extract::Headers;
 
-use crate::brokers::common::property;
+use crate::brokers::common::read_properties;
 
 /// The header that JetStream uses for its own short-term deduplication. Most producers put their message id there.
 pub(super) const DEDUPLICATION_ID: &str = "Nats-Msg-Id";
@@ -64,15 +64,21 @@ pub(super) fn broker_id(stream: &str, sequence: u64, stored_at: SystemTime) -> O
 
 pub(super) fn envelope(subject: &str, payload: impl Into<Bytes>, headers: Headers) -> Envelope {
     let mut envelope = Envelope::new(payload).key(subject);
-    let id_header = headers
+    envelope.headers = headers;
+    with_properties(envelope)
+}
+
+/// Derives the properties from the headers, the payload and the subject, which is the key.
+pub(super) fn with_properties(mut envelope: Envelope) -> Envelope {
+    let id_header = envelope
+        .headers
         .get(MESSAGE_ID)
         .map_or(DEDUPLICATION_ID, |_| MESSAGE_ID);
-    envelope.id = property(&headers, id_header);
-    envelope.message_type = property(&headers, TYPE);
-    envelope.content_type = property(&headers, CONTENT_TYPE);
-    envelope.correlation_id = property(&headers, CORRELATION_ID);
-    envelope.headers = headers;
-    if is_unlabelled_event(&envelope) {
+    read_properties(
+        &mut envelope,
+        [id_header, TYPE, CONTENT_TYPE, CORRELATION_ID],
+    );
+    if is_unlabeled_event(&envelope) {
         envelope.content_type = Some(CLOUD_EVENTS_JSON.to_owned());
     }
     if envelope.type_name().is_none() {
@@ -91,10 +97,11 @@ struct RequiredAttributes {
 }
 
 /// The NATS binding of CloudEvents 1.0.2 has no headers, so only the required attributes identify an event.
-fn is_unlabelled_event(envelope: &Envelope) -> bool {
-    if [CONTENT_TYPE, "ce-id"]
-        .iter()
-        .any(|name| envelope.headers.get(name).is_some())
+fn is_unlabeled_event(envelope: &Envelope) -> bool {
+    if envelope.content_type.is_some()
+        || [CONTENT_TYPE, "ce-id"]
+            .iter()
+            .any(|name| envelope.headers.get(name).is_some())
     {
         return false;
     }
@@ -340,7 +347,7 @@ mod tests {
             r#"{"specversion":"1.0","id":1,"source":"shop","type":"paid"}"#,
             r#"["specversion","1","shop","paid"]"#,
         ] {
-            assert!(!is_unlabelled_event(&Envelope::new(payload)), "{payload}");
+            assert!(!is_unlabeled_event(&Envelope::new(payload)), "{payload}");
         }
     }
 

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use inbox_core::Place;
 use inbox_core::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, QueueDepth, Reservation, Source,
     SourceError,
 };
+use inbox_core::{Envelope, Place};
 use serde_json::json;
 
 use super::broker::{Nats, is_name};
@@ -378,6 +378,10 @@ impl Source for JetStreamSource {
             self.broker.account(),
             &format!("the {}", self.consumer),
         )]
+    }
+
+    fn read(&self, message: Envelope) -> Envelope {
+        message::with_properties(message)
     }
 
     fn problems(&self) -> Vec<String> {

@@ -9,7 +9,7 @@ use inbox_core::extract::Headers;
 use redis::{FromRedisValue, ParsingError, Value};
 use serde::Serialize;
 
-use crate::brokers::common::property;
+use crate::brokers::common::{property, read_properties};
 
 pub(super) const PAYLOAD: &str = "payload";
 pub(super) const MESSAGE_ID: &str = "message-id";
@@ -58,15 +58,20 @@ impl Entry {
             }
         }
         let mut envelope = Envelope::new(payload.unwrap_or_else(|| as_json(&headers)));
-        envelope.id = property(&headers, MESSAGE_ID);
-        envelope.message_type = property(&headers, TYPE);
-        envelope.content_type = property(&headers, CONTENT_TYPE);
-        envelope.correlation_id = property(&headers, CORRELATION_ID);
-        envelope.key = property(&headers, KEY);
         envelope.published_at = self.added_at();
         envelope.headers = headers;
-        envelope
+        with_properties(envelope)
     }
+}
+
+/// Derives the properties from the fields, which are the headers.
+pub(super) fn with_properties(mut envelope: Envelope) -> Envelope {
+    read_properties(
+        &mut envelope,
+        [MESSAGE_ID, TYPE, CONTENT_TYPE, CORRELATION_ID],
+    );
+    envelope.key = property(&envelope.headers, KEY).or(envelope.key);
+    envelope
 }
 
 /// Sorts the fields, because a producer may send them in a different order on a retry of the same payload.

@@ -5,11 +5,11 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use inbox_core::Place;
 use inbox_core::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, QueueDepth, Reservation, Source,
     SourceError,
 };
+use inbox_core::{Envelope, Place};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
 
@@ -219,6 +219,10 @@ impl Source for RedisSource {
     fn reservations(&self) -> Vec<Reservation> {
         let broker = (&self.broker.locator, &self.broker.service);
         vec![sole_reader(broker, &self.group.to_string())]
+    }
+
+    fn read(&self, message: Envelope) -> Envelope {
+        message::with_properties(message)
     }
 
     fn problems(&self) -> Vec<String> {

@@ -16,7 +16,7 @@ use inbox_core::{BoxError, Envelope};
 use sha2::{Digest as _, Sha256};
 
 use super::sns;
-use crate::brokers::common::property;
+use crate::brokers::common::read_properties;
 
 /// SQS has no message properties, so they travel in attributes.
 pub(super) const MESSAGE_ID: &str = "message-id";
@@ -37,19 +37,11 @@ pub(super) fn delivery(
     token: SettleToken,
     keeps_sns_envelopes: bool,
 ) -> Delivery {
-    let mut body = message.body.unwrap_or_default();
     let attributes = message.message_attributes.into_iter().flatten();
-    let mut attributes: Vec<_> = attributes
-        .map(|(name, value)| (name, Bytes::copy_from_slice(bytes_of(&value))))
-        .collect();
-    // SNS adds no attributes to a wrapped notification. With attributes, it is a payload that a producer forwarded.
-    if attributes.is_empty()
-        && !keeps_sns_envelopes
-        && let Some(published) = sns::unwrap(&body)
-    {
-        (body, attributes) = published;
-    }
-    let mut envelope = envelope(body, attributes);
+    let attributes =
+        attributes.map(|(name, value)| (name, Bytes::copy_from_slice(bytes_of(&value))));
+    let sent = Envelope::new(message.body.unwrap_or_default());
+    let mut envelope = envelope(sent, attributes.collect(), keeps_sns_envelopes);
     envelope.broker_id = message.message_id;
     let mut system = message.attributes.unwrap_or_default();
     envelope.key = envelope.key.or(system.remove(&System::MessageGroupId));
@@ -73,11 +65,24 @@ pub(super) fn bytes_of(attribute: &MessageAttributeValue) -> &[u8] {
     }
 }
 
-/// Builds an envelope. Invalid `inbox-*` attributes are kept as headers, so that they show in the dead letter.
-fn envelope(body: String, mut attributes: Vec<(String, Bytes)>) -> Envelope {
+/// Completes an envelope that has the message's body. Invalid `inbox-*` attributes are kept as headers, so that they
+/// show in the dead letter.
+pub(super) fn envelope(
+    mut envelope: Envelope,
+    mut attributes: Vec<(String, Bytes)>,
+    keeps_sns_envelopes: bool,
+) -> Envelope {
+    // SNS adds no attributes to a wrapped notification. With attributes, it is a payload that a producer forwarded.
+    if attributes.is_empty()
+        && envelope.headers.is_empty()
+        && !keeps_sns_envelopes
+        && let Some((body, published)) =
+            str::from_utf8(&envelope.payload).ok().and_then(sns::unwrap)
+    {
+        (envelope.payload, attributes) = (body.into(), published);
+    }
     // The client's map has no stable order. Packed values sort last, because they follow the attribute of their name.
     attributes.sort_by(|(one, _), (other, _)| (one == PACKED, one).cmp(&(other == PACKED, other)));
-    let mut envelope = Envelope::new(body);
     for (name, value) in attributes {
         match (name.as_str(), &*value) {
             (BODY, b"empty") => envelope.payload.clear(),
@@ -89,10 +94,10 @@ fn envelope(body: String, mut attributes: Vec<(String, Bytes)>) -> Envelope {
             _ => envelope.headers.push(name, value),
         }
     }
-    envelope.id = property(&envelope.headers, MESSAGE_ID);
-    envelope.message_type = property(&envelope.headers, TYPE);
-    envelope.content_type = property(&envelope.headers, CONTENT_TYPE);
-    envelope.correlation_id = property(&envelope.headers, CORRELATION_ID);
+    read_properties(
+        &mut envelope,
+        [MESSAGE_ID, TYPE, CONTENT_TYPE, CORRELATION_ID],
+    );
     envelope
 }
 
@@ -350,7 +355,8 @@ mod tests {
 
         #[test]
         fn any_packed_headers_leave_the_payload_alone(packed in damaged(Just(r#"[["a","/w=="],["b",null]]"#))) {
-            prop_assert_eq!(envelope("{}".to_owned(), vec![(PACKED.to_owned(), packed.into())]).payload, "{}");
+            let attributes = vec![(PACKED.to_owned(), packed.into())];
+            prop_assert_eq!(envelope(Envelope::new("{}"), attributes, false).payload, "{}");
         }
 
         #[test]

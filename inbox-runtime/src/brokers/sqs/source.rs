@@ -4,15 +4,15 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::Place;
 use inbox_core::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, QueueDepth, Reservation, Source,
     SourceError,
 };
+use inbox_core::{Envelope, Place};
 
 use super::assignment;
 use super::broker::{Sqs, is_fifo};
-use super::message::MESSAGE_ID;
+use super::message::{self, MESSAGE_ID};
 use super::queue::{MAX_RETENTION, MAX_VISIBILITY, Queue};
 use crate::brokers::common::sole_reader;
 
@@ -278,6 +278,10 @@ impl Source for SqsSource {
     fn reservations(&self) -> Vec<Reservation> {
         let queue = format!("the queue `{}`", self.queue.url);
         vec![sole_reader(self.system(), &queue)]
+    }
+
+    fn read(&self, message: Envelope) -> Envelope {
+        message::envelope(message, Vec::new(), self.keeps_sns_envelopes)
     }
 
     fn problems(&self) -> Vec<String> {

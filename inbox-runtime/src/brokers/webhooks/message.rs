@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use axum::http::request::Parts;
+use axum::http::{HeaderName, HeaderValue, Request};
 use bytes::Bytes;
 use inbox_core::__internal::{CLOUD_EVENTS_JSON, CONTENT_ENCODING, limit_decompression};
 use inbox_core::{Envelope, Place};
@@ -18,9 +19,8 @@ pub(super) fn envelope(
     request: &Parts,
     body: Bytes,
 ) -> Result<Envelope, Rejection> {
-    let mut sent = Envelope::new(body);
-    copy_headers(request, &mut sent, |name| name == CONTENT_ENCODING);
-    let mut envelope = match &settings.access {
+    let sent = sent(request, body);
+    let envelope = match &settings.access {
         Access::Sender(scheme) => verified(&**scheme, request, sent, settings.max_body)?,
         Access::Client(caller) => {
             let mut envelope = client::identify(request, caller(request))?;
@@ -29,6 +29,46 @@ pub(super) fn envelope(
             envelope
         }
     };
+    described(settings, request, envelope)
+}
+
+/// Reads a test's message like an authentic request with its headers and payload. If the endpoint would reject that
+/// request, the message stays as it is.
+pub(super) fn as_if_requested(settings: &Settings, message: Envelope) -> Envelope {
+    let (mut request, ()) = Request::new(()).into_parts();
+    let content_type = message
+        .content_type
+        .as_ref()
+        .map(|it| ("content-type", it.as_bytes()));
+    for (name, value) in content_type.into_iter().chain(message.headers.iter()) {
+        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_bytes(value))
+        {
+            request.headers.append(name, value);
+        }
+    }
+    let Ok(mut read) = described(settings, &request, sent(&request, message.payload.clone()))
+    else {
+        return message;
+    };
+    read.id = read.id.or(message.id);
+    read.message_type = read.message_type.or(message.message_type);
+    read.key = read.key.or(message.key);
+    read.correlation_id = read.correlation_id.or(message.correlation_id);
+    read
+}
+
+fn sent(request: &Parts, body: Bytes) -> Envelope {
+    let mut sent = Envelope::new(body);
+    copy_headers(request, &mut sent, |name| name == CONTENT_ENCODING);
+    sent
+}
+
+/// Adds the format, the headers and the properties to the payload of an authentic request.
+fn described(
+    settings: &Settings,
+    request: &Parts,
+    mut envelope: Envelope,
+) -> Result<Envelope, Rejection> {
     envelope.content_type = header(request, "content-type").map(str::to_owned);
     if settings.is_signed {
         envelope = with_signed_format(envelope, settings.max_body);

@@ -9,13 +9,14 @@ use async_trait::async_trait;
 use axum::Router;
 use axum::http::request::Parts;
 use axum::routing::MethodFilter;
-use inbox_core::Place;
 use inbox_core::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Purpose, QueueDepth, Reservation, Source,
     SourceError,
 };
+use inbox_core::{Envelope, Place};
 
 use super::assignment::Requests;
+use super::message::as_if_requested;
 use super::route;
 use super::scheme::{Scheme, Unverified};
 use super::settings::{Access, Settings};
@@ -322,6 +323,10 @@ impl Source for Webhook {
             Access::Sender(scheme) => scheme.id_origin(),
             Access::Client(_) => Some("idempotency_key".to_owned()),
         }
+    }
+
+    fn read(&self, message: Envelope) -> Envelope {
+        as_if_requested(&self.settings, message)
     }
 
     fn problems(&self) -> Vec<String> {

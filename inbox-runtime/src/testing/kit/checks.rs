@@ -104,6 +104,8 @@ struct Baseline {
 struct Trial {
     source: String,
     message: Envelope,
+    /// The message as its source delivers it.
+    delivered: Envelope,
     effect_before: i64,
 }
 
@@ -142,7 +144,7 @@ where
         let (broker, source, copy) = (
             second.broker.clone(),
             trial.source.clone(),
-            trial.message.clone(),
+            trial.delivered.clone(),
         );
         let is_in_transaction =
             |point: &FailPoint| matches!(point, FailPoint::AfterClaim | FailPoint::BeforeStore);
@@ -277,6 +279,7 @@ where
         Trial {
             source: route.source.clone(),
             effect_before: or_panic((self.effect)().await),
+            delivered: process.read(route, &message),
             message,
         }
     }
@@ -306,7 +309,7 @@ where
 
 impl Trial {
     fn send(&self, broker: &MemoryBroker) {
-        broker.publish(&self.source, self.message.clone());
+        broker.publish(&self.source, self.delivered.clone());
     }
 }
 

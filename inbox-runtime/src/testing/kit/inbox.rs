@@ -67,6 +67,9 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// replaces the sources with in-memory queues and does not run the relay. It also disables the circuit breaker and
     /// the purge.
     ///
+    /// Each source still [reads](crate::adapter::Source::read) its messages as in production. For example, a Stripe
+    /// endpoint takes the id and the type from the body, and drops the headers that it does not keep.
+    ///
     /// The test inbox creates its own inbox tables and drops them when it is dropped, so it never sees other messages
     /// in a development database. Changes that handlers commit to your tables remain.
     pub async fn start(
@@ -140,7 +143,9 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
             sent.push((process.outcomes(route, &message).await, route, message));
         }
         for (_, route, message) in &sent {
-            process.broker.publish(&route.source, message.clone());
+            process
+                .broker
+                .publish(&route.source, process.read(route, message));
         }
         process.work().await;
         let mut outcomes = Vec::new();

@@ -11,6 +11,7 @@ use super::inbox::TestInbox;
 use super::message::TestOutcome;
 use super::process::{or_panic, report};
 use crate::db::InboxDatabase;
+use crate::direct::ProcessRequest;
 
 /// Five messages have 120 orders, and six would have 720.
 const MAX_MESSAGES: usize = 5;
@@ -25,7 +26,8 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
     ///
     /// Each order is one run, with its own number `n`. See [Messages out of order](crate::guide::ordering).
     ///
-    /// - `messages(n)` builds the same events for every run, but with new ids and about a new entity.
+    /// - `messages(n)` builds the same events for every run, but with new ids and about a new entity. To name
+    ///   the source of each, return `ProcessRequest::new(message).source(name)` instead of the plain messages.
     /// - `state(n)` reads that entity. Leave out what differs between runs, such as ids and times. It is also called
     ///   before the entity exists, when it may return [`RowNotFound`](sqlx::Error::RowNotFound).
     ///
@@ -61,12 +63,12 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
         mut state: impl AsyncFnMut(i64) -> sqlx::Result<State>,
     ) -> State
     where
-        Messages: IntoIterator<Item = Envelope>,
+        Messages: IntoIterator<Item: Into<ProcessRequest>>,
         State: PartialEq + Debug,
     {
         let mut next_run = || {
             let n = self.setup.numbered.fetch_add(1, Relaxed) + 1;
-            (n, Vec::from_iter(messages(n)))
+            (n, Vec::from_iter(messages(n).into_iter().map(Into::into)))
         };
         let (n, listed) = next_run();
         let count = listed.len();
@@ -131,7 +133,7 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
     async fn run<State: PartialEq + Debug>(
         &self,
         n: i64,
-        messages: Vec<Envelope>,
+        messages: Vec<ProcessRequest>,
         order: impl IntoIterator<Item = usize>,
         fresh: &Found<State>,
         state: &mut impl AsyncFnMut(i64) -> sqlx::Result<State>,
@@ -148,7 +150,10 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
             }
             self.process.retry_each().await;
             for delivery in deliveries.iter_mut().filter(|it| it.is_waiting()) {
-                delivery.outcome = self.outcome(&delivery.message).await;
+                delivery.outcome = self
+                    .source(&delivery.source)
+                    .outcome(&delivery.message)
+                    .await;
             }
         }
         let ended = read(state, n).await;
@@ -167,14 +172,18 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
         run
     }
 
-    async fn deliver_new(&self, position: usize, message: Envelope) -> Delivery {
-        let process = &self.process;
-        let route = process.route(self.source.as_deref(), &message).await;
+    async fn deliver_new(&self, position: usize, request: ProcessRequest) -> Delivery {
+        let (process, message) = (&self.process, request.envelope);
+        let source = request.source.as_ref().or(self.source.as_ref());
+        let route = process.route(source.map(String::as_str), &message).await;
         process.assert_new(route, &message).await;
-        process.broker.publish(&route.source, message.clone());
+        process
+            .broker
+            .publish(&route.source, process.read(route, &message));
         process.work_without_retries().await;
         let mut delivery = Delivery {
             position,
+            source: route.source.clone(),
             outcome: process.outcome(route, &message).await,
             message,
             has_waited: false,
@@ -217,6 +226,7 @@ impl<State> Run<State> {
 struct Delivery {
     /// The message's index in the application's list.
     position: usize,
+    source: String,
     message: Envelope,
     outcome: TestOutcome,
     has_waited: bool,

@@ -1,6 +1,6 @@
 //! A running inbox with its own thread and runtime. Dropping the runtime simulates a crash.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::io::Write as _;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{StatementFault, with_causes};
+use inbox_core::adapter::Source;
 use inbox_core::{Envelope, Place};
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
@@ -43,6 +44,8 @@ pub(super) struct Process<Db: InboxDatabase> {
     pub(super) tripwire: Arc<Tripwire>,
     pub(super) fault: Arc<StatementFault>,
     routes: Vec<Route<Db>>,
+    /// The sources that the broker's queues replace.
+    real_sources: HashMap<String, Arc<dyn Source>>,
     /// The test's pool, for reading the inbox's tables.
     pool: Pool<Db>,
     thread: ThreadGuard,
@@ -62,6 +65,7 @@ impl<Db: InboxDatabase> Process<Db> {
     pub(super) async fn start(setup: &Setup<'_, Db>, broker: MemoryBroker) -> Self {
         let (tripwire, fault) = (Arc::<Tripwire>::default(), Arc::<StatementFault>::default());
         let builder = (setup.configure)(Inbox::builder(pool_like(&setup.pool)));
+        let real_sources = builder.real_sources();
         let (builder, tables) = builder.for_test(&setup.prefix, &broker, Arc::clone(&fault));
         setup.tables.get_or_init(|| tables);
         let wire = Arc::clone(&tripwire);
@@ -97,6 +101,7 @@ impl<Db: InboxDatabase> Process<Db> {
             tripwire,
             fault,
             routes,
+            real_sources,
             pool: setup.pool.clone(),
             thread,
         }
@@ -162,8 +167,8 @@ impl<Db: InboxDatabase> Process<Db> {
             ([route], _) => route,
             ([], Some(route)) if source.is_none() => route,
             _ => panic!(
-                "the message's source is ambiguous or unknown; select it with `inbox.source(name).deliver(..)`. The \
-                 sources are {}",
+                "the message's source is ambiguous or unknown; select it with `inbox.source(name).deliver(..)`, or in \
+                 `check_every_order` with `ProcessRequest::new(message).source(name)`. The sources are {}",
                 list(all.iter().map(|route| route.source.as_str()))
             ),
         }
@@ -179,13 +184,21 @@ impl<Db: InboxDatabase> Process<Db> {
         }
     }
 
+    /// Returns the message as the real source would deliver it.
+    pub(super) fn read(&self, route: &Route<Db>, message: &Envelope) -> Envelope {
+        match self.real_sources.get(&route.source) {
+            Some(source) => source.read(message.clone()),
+            None => message.clone(),
+        }
+    }
+
     /// Applies the route's format, to find the message's handlers and id.
     pub(super) async fn format(
         &self,
         route: &Route<Db>,
         message: &Envelope,
     ) -> Result<Received, TransformError> {
-        let mut received = Received::new(message.clone());
+        let mut received = Received::new(self.read(route, message));
         route.format.apply(&self.cx, &mut received).await?;
         Ok(received)
     }

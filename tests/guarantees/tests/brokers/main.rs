@@ -7,6 +7,7 @@ mod frozen_nodes;
 mod group_settle;
 mod history;
 mod kafka;
+mod kit;
 mod nats;
 mod permissions;
 mod publishers;
