@@ -62,6 +62,12 @@ impl Document {
         if part.names().any(|name| options.selects(name)) {
             println!("\n## {}\n\n{head}", part.title);
         }
+        // A section's text can have a table of its own, whose rows start with the same names.
+        let previous = previous.split_once(&format!("## {}\n", part.title));
+        let previous = previous
+            .and_then(|(_, rest)| rest.split_once(&head))
+            .unwrap_or_default()
+            .1;
         let mut lines = Vec::new();
         for row in part.rows {
             let start = format!("| `{}` |", row.name);
@@ -125,7 +131,8 @@ mod tests {
             ],
         };
         let options = Options::from_arguments(["--only", "a,bc"].map(str::to_owned).into_iter());
-        let previous = "| `a` | A | 1 |\n| `bc` | BC | 1 |\n| `b` | B | 1 |\n";
+        let previous = "## Title\n| `b` | not a figure |\n\n| row | handler | speed |\n|---|---|---|\n\
+                        | `a` | A | 1 |\n| `bc` | BC | 1 |\n| `b` | B | 1 |\n";
         let mut document = Document::default();
         document.measure(part, &options.unwrap(), previous).await;
 
