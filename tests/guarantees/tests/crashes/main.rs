@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 mod crash;
+mod hand_written;
 mod processes;
 mod restore;
 mod shutdown;
