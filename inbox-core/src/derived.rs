@@ -1,7 +1,7 @@
 //! Derives idempotency keys and outgoing message ids from the message being handled, and brokers' deduplication ids.
 //!
-//! **These derivations must never change,** because other systems remember their results. The guide documents the
-//! first two.
+//! **These derivations must never change,** because other systems remember their results. The documentation of
+//! `IdempotencyKey` specifies the first two.
 //!
 //! Each hashes a list of parts, and different lists never produce the same bytes. Like the tenant, a new input must
 //! be appended as a further part only when it is present, so that all other results stay the same.

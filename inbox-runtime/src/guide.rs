@@ -31,6 +31,10 @@ pub mod handlers {}
 #[doc = include_str!("../docs/guide/03-testing.md")]
 pub mod testing {}
 
+// This page is also read by itself, so it has no links that need `guide-links.md`.
+#[doc = include_str!("../llms.txt")]
+pub mod summary {}
+
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/porting.md")]
 pub mod porting {}
@@ -50,6 +54,10 @@ pub mod producers {}
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/formats.md")]
 pub mod formats {}
+
+#[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/changing-messages.md")]
+pub mod changing_messages {}
 
 #[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/own-consumer-loop.md")]

@@ -6,6 +6,7 @@
 //!
 //! It works with PostgreSQL, MySQL, MariaDB and SQLite, and with RabbitMQ, Kafka, NATS JetStream, Redis Streams, SQS
 //! and webhooks. If you are new to it, start with [Getting started](guide::getting_started) in the [`guide`].
+//! The package's [`llms.txt`](guide::summary) has the rules and the common tasks on one page.
 //!
 //! # Example
 //!

@@ -141,3 +141,14 @@ fn visit<'i>(
         trail.pop();
     }
 }
+
+#[test]
+fn the_one_page_summary_stays_one_page() {
+    let words = include_str!("../../inbox-runtime/llms.txt")
+        .split_whitespace()
+        .count();
+    assert!(
+        words <= 1500,
+        "llms.txt has {words} words; move details to the guide"
+    );
+}

@@ -224,18 +224,6 @@ async fn failures_mark_the_spans_of_shared_transactions_batches_and_the_relay() 
     running.stop().await;
 }
 
-#[test]
-fn the_guide_shows_the_propagator_of_this_example() {
-    let shown = GUIDE
-        .split("```text\n")
-        .nth(1)
-        .unwrap()
-        .split("```")
-        .next()
-        .unwrap();
-    assert!(include_str!("traces.rs").contains(shown));
-}
-
 mod slow {
     use super::*;
 

@@ -159,6 +159,27 @@ impl FromDelivery for Attempt {
 ///
 /// [`Steps`](crate::Steps) also stores the result of each call, and does not hold a transaction open during it.
 ///
+/// # How keys and outgoing ids are derived
+///
+/// These derivations will not change. Each computes the SHA-256 hash of a list of parts. A part is encoded as its
+/// length in bytes, as a 64-bit big-endian integer, followed by its UTF-8 bytes.
+///
+/// | Value | Parts | Format |
+/// |---|---|---|
+/// | Idempotency key | `idempotency-key`, namespace, consumer, message id, step | 64 hexadecimal digits |
+/// | Outgoing id | `message-id`, namespace, consumer, message id, rerun, destination, type, position | A version 8 UUID from the first 16 bytes |
+///
+/// The *position* is the number of ids that were already derived for this message, destination and type, in decimal.
+/// Messages that were rolled back to a savepoint do not count. A missing type is empty. So is *rerun*, unless an
+/// operator runs a processed message again. It is then `replay:` and the replay id, or `dead-letter:ID:N` for a dead
+/// letter that was replayed `N` times before. In a dead-letter hook, it is `hook:`. A tenant is one more part at the
+/// end.
+///
+/// For example, with the namespace `shop`, the consumer `billing` and the message `m-1`:
+///
+/// - The key of the step `charge` is `12dc2e6d6b03c182f5e1e186cd313ae2e1547061df8c4c8632fd57a908d0364b`.
+/// - The id of the first untyped message to `charges` is `4589eca5-88e4-8c51-9349-9fcfe545b814`.
+///
 /// # Examples
 ///
 /// ```

@@ -11,7 +11,21 @@ use tracing::field::Empty;
 /// A bridge between `tracing` spans and the trace context in message headers.
 ///
 /// Pass an implementation to [`InboxBuilder::propagator`](crate::InboxBuilder::propagator). The
-/// [guide](crate::guide::monitoring#traces) has a complete one for `tracing-opentelemetry`.
+/// [guide](crate::guide::monitoring#traces) lists the spans, and the repository's `examples/observed` has a complete
+/// propagator for `tracing-opentelemetry`.
+///
+/// # Attributes
+///
+/// Spans have the attributes `messaging.system`, `messaging.destination.name`, `messaging.operation.name`,
+/// `messaging.operation.type`, and either `messaging.message.id` or `messaging.batch.message_count`. For a consumer,
+/// the destination is the name of the source, and `messaging.consumer.group.name` is the consumer.
+///
+/// A span that failed has the error status and an `error.type`. Duplicates and postponed messages are not errors.
+///
+/// - For `process`, the type is `handler` (an error, panic or timeout), `rejected`, `undecodable`, `configuration`,
+///   `conflict`, `database` or `shutdown`. If a message is dead-lettered without running, it is the dead letter's
+///   reason.
+/// - For `send`, it is `unroutable`, `rejected`, `invalid` or `failed`.
 ///
 /// # Examples
 ///

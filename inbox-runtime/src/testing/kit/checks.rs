@@ -232,6 +232,10 @@ where
     /// This detects settings, such as `SET app.tenant` without `LOCAL`, temporary tables and session locks. See
     /// [Session state](crate::guide::databases#session-state).
     ///
+    /// It does not report settings that the inbox restores, such as the role on PostgreSQL. It cannot see temporary
+    /// tables on MariaDB and MySQL, or user variables on MySQL. It finds a custom PostgreSQL setting only if its name
+    /// appears in the handler's SQL, a function or a policy.
+    ///
     /// Returns notes about [unchecked statements](Self#unchecked-statements).
     pub async fn leaked_session_state(&mut self) -> Vec<String> {
         let (process, _) = self.begin().await;

@@ -7,10 +7,14 @@
 mod batches;
 mod broker_ids;
 #[cfg(feature = "servers")]
+mod changing_messages;
+#[cfg(feature = "servers")]
 mod collisions;
 #[cfg(feature = "servers")]
 mod direct;
 mod duplicates;
+#[cfg(feature = "servers")]
+mod fair_tenants;
 #[cfg(feature = "servers")]
 mod fan_out;
 mod first_start;
@@ -22,6 +26,8 @@ mod in_flight;
 mod neighbors;
 #[cfg(feature = "servers")]
 mod ordering;
+#[cfg(feature = "servers")]
+mod own_loop;
 #[cfg(feature = "servers")]
 mod porting;
 #[cfg(feature = "servers")]
@@ -41,6 +47,8 @@ mod ticks;
 mod unknown_types;
 #[cfg(feature = "servers")]
 mod wrapper;
+#[cfg(feature = "servers")]
+mod writers;
 
 #[cfg(feature = "servers")]
 mod slow {

@@ -33,14 +33,14 @@ async fn job_taken(event: JobTaken, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
 
 fn configure(inbox: InboxBuilder<Postgres>, source: SourceConfig) -> InboxBuilder<Postgres> {
     let source = source
-        .id(Place::payload("/event_id"))
-        .message_type(Place::payload("/kind"))
-        .key(Place::payload("/courier"));
+        .id("payload:/event_id")
+        .message_type("payload:/kind")
+        .key("payload:/courier");
     inbox
         .source("couriers", source)
         .register(online::handler())
         .register(job_taken::handler())
-        .ignore(["courier.moved"])
+        .ignore("courier.moved")
 }
 
 async fn a_job_is_assigned_once(pool: PgPool) {

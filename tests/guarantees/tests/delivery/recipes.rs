@@ -9,23 +9,21 @@ use sqlx::Sqlite;
 
 fn mass_transit(source: SourceConfig) -> SourceConfig {
     source
-        .id([Place::payload("/messageId")])
-        .message_type([Place::payload("/messageType/0")])
+        .id("payload:/messageId")
+        .message_type("payload:/messageType/0")
 }
 
 fn spring_amqp(source: SourceConfig) -> SourceConfig {
-    source.message_type([Place::header("__TypeId__")])
+    source.message_type("header:__TypeId__")
 }
 
 fn event_bridge(source: SourceConfig) -> SourceConfig {
-    let source_and_type = ["/source", "/detail-type"].map(Place::payload);
     source
-        .id([Place::payload("/id")])
-        .message_type([Place::parts(source_and_type)])
+        .id("payload:/id")
+        .message_type("(payload:/source|payload:/detail-type)")
 }
 
 fn s3(source: SourceConfig) -> SourceConfig {
-    let bucket = Place::payload("/Records/0/s3/bucket/name");
     source
         .transform(|envelope| async move {
             let event: Value =
@@ -38,8 +36,8 @@ fn s3(source: SourceConfig) -> SourceConfig {
             }
             Ok(envelope.header("s3-changes", json!(changes).to_string()))
         })
-        .id([Place::parts([bucket, Place::header("s3-changes")])])
-        .message_type(["/Event", "/Records/0/eventSource"].map(Place::payload))
+        .id("(payload:/Records/0/s3/bucket/name|header:s3-changes)")
+        .message_type(["payload:/Event", "payload:/Records/0/eventSource"])
 }
 
 fn debezium_outbox(source: SourceConfig) -> SourceConfig {
@@ -49,12 +47,12 @@ fn debezium_outbox(source: SourceConfig) -> SourceConfig {
             let json = json.ok_or_else(|| HandlerError::reject("expected JSON in a string"))?;
             Ok(envelope.with_body(json))
         })
-        .id([Place::header("id")])
-        .message_type([Place::header("eventType")])
+        .id("header:id")
+        .message_type("header:eventType")
 }
 
 fn confluent_protobuf(source: SourceConfig) -> SourceConfig {
-    let source = source.id([Place::header("id")]);
+    let source = source.id("header:id");
     source.transform(|envelope| async move {
         let [0, _, _, _, _, ..] = envelope.payload[..] else {
             return Err(HandlerError::reject("expected Confluent's framing"));

@@ -34,7 +34,7 @@ async fn start(
 ) -> Result<(Inboxes, JoinSet<ShutdownReport>), BoxError> {
     let (mut inboxes, mut running) = (Inboxes::new(), JoinSet::new());
     for (tenant, pool) in pools {
-        let builder = Inbox::builder(pool).tenant(Place::header("x-tenant"));
+        let builder = Inbox::builder(pool).tenant("header:x-tenant");
         let inbox = builder.register(charge::handler()).build().await?;
         inboxes.insert(tenant, inbox.processor());
         running.spawn(inbox.run_until(shutdown.clone()));

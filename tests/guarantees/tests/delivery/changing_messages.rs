@@ -1,0 +1,81 @@
+//! The guide's recipe for changing a message's shape.
+
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
+use inbox_runtime::admin::Filter;
+use inbox_runtime::{Envelope, Tx, inbox_handler};
+use sqlx::Postgres;
+
+const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/changing-messages.md");
+
+#[derive(serde::Deserialize)]
+struct OrderV1 {
+    #[serde(alias = "amount")] // an earlier name
+    cents: i64,
+}
+
+#[derive(serde::Deserialize)]
+struct OrderV2 {
+    lines: Vec<i64>,
+}
+
+#[inbox_handler(consumer = "billing", on = "OrderPlaced")]
+async fn charge_v1(order: OrderV1, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+    let lines = vec![order.cents];
+    charge(OrderV2 { lines }, tx).await
+}
+
+#[inbox_handler(consumer = "billing", on = "OrderPlaced.v2")]
+async fn charge(order: OrderV2, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+    let insert = sqlx::query("INSERT INTO charges SELECT unnest($1::bigint[])");
+    insert.bind(order.lines).execute(tx).await?;
+    Ok(())
+}
+
+#[test]
+fn the_guide_has_this_code() {
+    let items = include_str!("changing_messages.rs").split("\n\n");
+    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
+        assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_shapes_are_charged_once_even_if_the_new_one_arrives_before_its_handler() {
+    let sandbox = Postgres::fresh(10).await;
+    sandbox.run("CREATE TABLE charges (cents bigint)").await;
+    let old_version = || sandbox.inbox().fast_polls().register(charge_v1::handler());
+    let sent =
+        |id: &str, kind: &str, body: &'static str| Envelope::new(body).id(id).message_type(kind);
+    let renamed = sent("m-1", "OrderPlaced", r#"{"amount":1}"#);
+    let extended = sent("m-2", "OrderPlaced", r#"{"cents":10,"coupon":"XMAS"}"#);
+    let early = sent("m-3", "OrderPlaced.v2", r#"{"lines":[100,1000]}"#);
+    let total = || sandbox.number("SELECT sum(cents)::bigint FROM charges");
+
+    let running = old_version().start().await;
+    for message in [&renamed, &extended, &early] {
+        sandbox.deliver(message.clone()).await;
+    }
+    running.stop().await;
+    assert_eq!(total().await, 11);
+    assert_eq!(
+        sandbox
+            .count("inbox_dead_letters WHERE reason = 'unknown_type'")
+            .await,
+        1
+    );
+
+    // The new handler needs no operator's approval, and finds the consumer's claims.
+    let running = old_version().register(charge::handler()).start().await;
+    let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+    admin
+        .dead_letters()
+        .replay_all(&all, "ada", drop)
+        .await
+        .unwrap();
+    sandbox.until_count(4, "charges").await;
+    for copy in [renamed, extended, early] {
+        sandbox.deliver(copy).await;
+    }
+    running.stop().await;
+    assert_eq!(total().await, 1111);
+}
