@@ -278,25 +278,29 @@ pub(super) fn urls(address: &str) -> Vec<&str> {
 }
 
 /// Rejects a URL whose credentials contain a character that ends the host, so that a part of them would be taken for
-/// it.
+/// it. The path may contain an `@` only if it is a name, like a virtual host.
 #[cfg(any(feature = "nats", feature = "rabbitmq", feature = "redis"))]
-pub(super) fn check_escaping(url: &str) -> Result<(), String> {
-    let Some((login, _)) = split_scheme(url).1.rsplit_once('@') else {
+pub(super) fn check_escaping(url: &str, path_is_name: bool) -> Result<(), String> {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let before_at = rest.rsplit_once('@').unwrap_or_default().0;
+    let Some(end) = before_at.find(['/', '?', '#']) else {
         return Ok(());
     };
-    // After a host, the last `@` may also belong to a virtual host or to an option. No broker's fragment has one.
-    match login.find(['/', '?', '#']).map(|end| login.split_at(end)) {
-        Some((start, rest))
-            if rest.starts_with('#') || !start.rsplit('@').take(1).all(has_plausible_port) =>
-        {
-            Err(format!(
-                "the user or password in {} contains `/`, `?` or `#`; escape them as `%2F`, `%3F` and `%23`, or pass \
-                 the credentials to `Endpoint::user`",
-                redacted(url)
-            ))
-        }
-        _ => Ok(()),
+    let (authority, tail) = before_at.split_at(end);
+    let host = authority.rsplit('@').next().unwrap_or_default();
+    let is_in_option = tail
+        .split_once('?')
+        .is_some_and(|(_, query)| query.contains('='));
+    // A URL without a host has the path of a Unix socket.
+    let is_in_path = tail.starts_with('/') && (path_is_name || authority.is_empty());
+    if has_plausible_port(host) && !host.ends_with(':') && (is_in_option || is_in_path) {
+        return Ok(());
     }
+    Err(format!(
+        "the user or password in {} contains `/`, `?` or `#`; escape them as `%2F`, `%3F` and `%23`, or pass the \
+         credentials to `Endpoint::user`",
+        redacted(url)
+    ))
 }
 
 /// Formats an address or a list of them for logs. Hides possible secrets, even in a malformed address.

@@ -16,11 +16,11 @@ use crate::brokers::common::lock;
 use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
-pub(super) const BROKERS: &str = "bootstrap.servers";
-pub(super) const BROKERS_ALIAS: &str = "metadata.broker.list";
+const BROKERS: &str = "bootstrap.servers";
+const BROKERS_ALIAS: &str = "metadata.broker.list";
 const MECHANISM: &str = "sasl.mechanisms";
 const OAUTHBEARER: &str = "OAUTHBEARER";
-pub(super) const PROTOCOL: &str = "security.protocol";
+const PROTOCOL: &str = "security.protocol";
 
 /// How long a client that timed out is polled for the cause.
 const REASON_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -135,6 +135,21 @@ impl Kafka {
         let endpoint = self.locator.endpoint().await?;
         apply(&endpoint, &mut config).map_err(SourceError::new)?;
         Ok((config, Token::start(&self.locator, endpoint)))
+    }
+
+    /// Changes a configuration so that its client checks as much as is known, and connects to no broker.
+    pub(super) fn disconnect(&self, config: &mut ClientConfig) {
+        // Without a provider's credentials, the settings for SASL would be incomplete.
+        if self
+            .locator
+            .fixed()
+            .is_none_or(|endpoint| apply(endpoint, config).is_err())
+        {
+            config.set(PROTOCOL, "plaintext");
+        }
+        config.remove(BROKERS).remove(BROKERS_ALIAS);
+        // The client would warn that it has no brokers.
+        config.set_log_level(RDKafkaLogLevel::Emerg);
     }
 
     /// Returns the effective name and value of the setting with these aliases, if the user set it.

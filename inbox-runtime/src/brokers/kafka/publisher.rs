@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use inbox_core::adapter::{PublishError, Publisher};
 use inbox_core::{BoxError, Envelope};
-use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _, RDKafkaLogLevel};
+use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::message::OwnedHeaders;
 use rdkafka::producer::{BaseProducer, FutureProducer, FutureRecord};
 
-use super::broker::{BROKERS, BROKERS_ALIAS, Kafka, PROTOCOL, Settings, config_error, is_on};
+use super::broker::{Kafka, Settings, config_error, is_on};
 use super::context::Context;
 use super::message;
 use crate::brokers::common::{
@@ -202,14 +202,8 @@ impl KafkaPublisher {
     fn client_problem(&self) -> Option<String> {
         let mut config = self.config();
         let created = config.create_native_config().and_then(|_| {
-            // The credentials may come from a provider. The client would also warn that it has no brokers.
-            config
-                .set(PROTOCOL, "plaintext")
-                .set_log_level(RDKafkaLogLevel::Emerg);
-            config
-                .remove(BROKERS)
-                .remove(BROKERS_ALIAS)
-                .create::<BaseProducer>()
+            self.cluster.disconnect(&mut config);
+            config.create::<BaseProducer>()
         });
         created.err().map(|error| config_error(&error))
     }

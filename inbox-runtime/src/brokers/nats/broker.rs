@@ -148,7 +148,7 @@ impl Nats {
             let wrong = |why: &str, remedy: &str| {
                 format!("the NATS URL {} {why}; {remedy}", redacted(urls))
             };
-            check_escaping(url)?;
+            check_escaping(url, false)?;
             // The parser's error could contain the password.
             let address: ServerAddr = url.parse().map_err(|_| wrong("cannot be parsed", FORM))?;
             if !matches!(address.scheme(), "nats" | "tls") {

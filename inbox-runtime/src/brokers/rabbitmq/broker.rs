@@ -162,7 +162,7 @@ impl RabbitMq {
         let wrong =
             |why: &str, remedy: &str| format!("the RabbitMQ URL {} {why}: {remedy}", redacted(url));
         const FORM: &str = "write it as `amqp://user:password@host:port/vhost`";
-        check_escaping(url)?;
+        check_escaping(url, true)?;
         if url
             .rsplit('@')
             .next()

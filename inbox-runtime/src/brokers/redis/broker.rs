@@ -251,7 +251,7 @@ async fn open(
 }
 
 fn parse(url: &str) -> Result<ConnectionInfo, String> {
-    check_escaping(url)?;
+    check_escaping(url, false)?;
     // The client's error may quote the URL.
     url.parse().map_err(|_| {
         format!(

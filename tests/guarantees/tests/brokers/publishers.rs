@@ -9,7 +9,7 @@ use inbox_runtime::brokers::nats::Nats;
 use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 use inbox_runtime::brokers::redis::Redis;
 use inbox_runtime::brokers::sqs::Sqs;
-use inbox_runtime::brokers::{Endpoint, PublishError, Publisher};
+use inbox_runtime::brokers::{Endpoint, PublishError, Publisher, Tls};
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{Envelope, Inbox};
 use sqlx::Sqlite;
@@ -51,18 +51,37 @@ fn sqs() -> Sqs {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unescaped_password_is_refused_with_a_hint() {
-    for password in ["hush#cd", "12#hush", "hush/cd", "hush?cd", "a@b#hush"] {
+    for password in [
+        "hush#cd", "12#hush", "hush/cd", "hush?cd", "a@b#hush", "/hush", "?hush", "12?hush",
+    ] {
         let url = |scheme: &str| format!("{scheme}://guest:{password}@{NOWHERE}");
         assert_refused(RabbitMq::new(url("amqp")).publisher(), "`%23`").await;
         assert_refused(Nats::new(url("nats")).publisher(), "`%23`").await;
         assert_refused(Redis::new(url("redis")).publisher(), "`%23`").await;
     }
+    // On RabbitMQ, this would be a port and a virtual host.
+    assert_refused(Nats::new("nats://guest:12/hush@host").publisher(), "`%2F`").await;
+    assert_refused(
+        Redis::new("redis://guest:12/hush@host").publisher(),
+        "`%2F`",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_setting_is_refused_before_the_broker_is_recorded() {
     let (kafka, rabbit) = (Kafka::new(NOWHERE), RabbitMq::new("amqp://host"));
     assert_refused(Kafka::new("host").publisher(), "`host:port").await;
+    let secured = Kafka::new(
+        Endpoint::new(NOWHERE)
+            .tls(Tls::new())
+            .user("billing", "hush"),
+    );
+    assert_refused(
+        secured.publisher().set("sasl.mechanisms", "SCRAM-SHA512"),
+        "SCRAM-SHA512",
+    )
+    .await;
     for (name, value, says) in [
         ("acks", "1", "`acks`"),
         ("enable.idempotence", "false", "`enable.idempotence`"),
@@ -111,7 +130,19 @@ async fn a_correct_publisher_starts_without_its_broker() {
         .await;
     assert_starts(Nats::new(format!("nats://guest:a@b@{NOWHERE}")).publisher()).await;
     assert_starts(Redis::new(format!("redis://{NOWHERE}/1")).publisher()).await;
+    assert_starts(Redis::new("redis+unix:///run/redis@1.sock?pass=a@b").publisher()).await;
     assert_starts(sqs().publisher()).await;
+    let login = Endpoint::new(NOWHERE)
+        .tls(Tls::new())
+        .user("billing", "hush");
+    assert_starts(
+        Kafka::new(login)
+            .set("sasl.mechanisms", "PLAIN")
+            .publisher(),
+    )
+    .await;
+    let token = Endpoint::new(NOWHERE).tls(Tls::new()).token("hush");
+    assert_starts(Kafka::new(token).publisher()).await;
     let sealed =
         Kafka::from_provider(|| async { Err::<Endpoint, _>("the vault is sealed".into()) });
     let sealed = sealed
