@@ -20,7 +20,7 @@ pub use crate::message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, IdProblem, InvalidConsumerName,
     InvalidDocument, MAX_CREATED_AHEAD, MAX_ID_BYTES, PayloadHash, StoredId,
     broker_side_identifier, broker_side_time, inventory, limit_decompression, read_document,
-    restore_unsigned, stored_id, take_unsigned, unreadable_at, write_document,
+    restore_unsigned, stored_id, take_unsigned, unusable_at, write_document,
 };
 pub use crate::outgoing::{Cause, Published, RunningCall, Target, default_created_at};
 pub use crate::publish::{MAX_DESTINATION_BYTES, application_writes};

@@ -34,6 +34,9 @@ pub struct Capabilities {
     /// Whether every delivery has a [`broker_id`](crate::Envelope::broker_id()). If not, `build()` rejects
     /// [`Place::BrokerId`](crate::Place::BrokerId).
     pub has_broker_ids: bool,
+    /// Whether a message without a type gets one from the source, as from a NATS subject. `build()` then lets the
+    /// application ignore unknown types only if it says where the type is.
+    pub has_fallback_type: bool,
     /// Whether an ack takes effect only after all earlier deliveries are acked, as in a log with one offset per
     /// partition. When such an assignment ends, the broker redelivers everything from the first unacknowledged message.
     pub acks_in_order: bool,
@@ -78,6 +81,7 @@ impl Capabilities {
             lease: None,
             counts_deliveries: false,
             has_broker_ids: false,
+            has_fallback_type: false,
             acks_in_order: false,
             orders_by_key: false,
             redelivers_in_order: false,
@@ -143,6 +147,13 @@ impl Capabilities {
     #[must_use]
     pub const fn has_broker_ids(mut self, has: bool) -> Self {
         self.has_broker_ids = has;
+        self
+    }
+
+    /// Sets whether a message without a type gets one from the source. Defaults to `false`.
+    #[must_use]
+    pub const fn has_fallback_type(mut self, has: bool) -> Self {
+        self.has_fallback_type = has;
         self
     }
 

@@ -206,8 +206,7 @@ impl Envelope {
 /// Returns the reason why the payload cannot be read, if `place` is in the payload.
 ///
 /// This tells a damaged message from one that merely lacks the value.
-#[must_use]
-pub fn unreadable_at(envelope: &Envelope, place: &Place) -> Option<UnreadablePayload> {
+pub(super) fn unreadable_at(envelope: &Envelope, place: &Place) -> Option<UnreadablePayload> {
     match place {
         Place::Payload(pointer) | Place::Variant(pointer) => envelope.find(pointer).err(),
         Place::Parts(parts) => parts.iter().find_map(|part| unreadable_at(envelope, part)),
@@ -218,6 +217,21 @@ pub fn unreadable_at(envelope: &Envelope, place: &Place) -> Option<UnreadablePay
         }
         _ => None,
     }
+}
+
+/// Returns the reason why `place` has no text, unless the message merely lacks the value.
+#[must_use]
+pub fn unusable_at(envelope: &Envelope, place: &Place) -> Option<UnreadablePayload> {
+    let found = match place {
+        Place::TypeProperty => envelope.attribute("/type"),
+        _ => envelope.read(place),
+    };
+    unreadable_at(envelope, place).or_else(|| {
+        let why = format!(
+            "`{place}` has several different values, or one that is neither text nor an integer"
+        );
+        found.is_err().then(|| UnreadablePayload::new(why))
+    })
 }
 
 fn within_data(pointer: &str) -> Option<&str> {

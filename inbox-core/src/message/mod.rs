@@ -24,7 +24,7 @@ mod tests;
 mod time;
 mod unsigned;
 
-pub use body::unreadable_at;
+pub use body::unusable_at;
 pub use cloud_event::CLOUD_EVENTS_JSON;
 pub use consumer::{ConsumerName, InvalidConsumerName};
 pub use created::{InvalidCreatedAt, MAX_CREATED_AHEAD};

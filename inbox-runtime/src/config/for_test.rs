@@ -104,6 +104,7 @@ fn queue(broker: &MemoryBroker, name: &str, real: &Capabilities) -> MemorySource
     let without_delays = Capabilities::new()
         .counts_nacks(false)
         .has_broker_ids(real.has_broker_ids)
+        .has_fallback_type(real.has_fallback_type)
         .orders_by_key(real.orders_by_key)
         .redelivers_in_order(true)
         .retries_vary(real.retries_vary);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__internal::{limit_decompression, unreadable_at};
+use inbox_core::__internal::{limit_decompression, unusable_at};
 use inbox_core::extract::UnreadablePayload;
 use inbox_core::{Envelope, HandlerError, Place};
 
@@ -50,7 +50,7 @@ impl Format {
             || self.max_decompressed_size.is_some()
     }
 
-    /// Returns the reason why the payload cannot be read, if the search for the value of `place` gets to the payload.
+    /// Returns the reason why the value of `place` cannot be read, if its search gets to a damaged payload or value.
     pub(crate) fn unreadable(
         &self,
         envelope: &Envelope,
@@ -65,7 +65,7 @@ impl Format {
         let places = configured.iter().flatten().chain([place]);
         places
             .take_while(|place| envelope.text_in(place).is_none())
-            .find_map(|place| unreadable_at(envelope, place))
+            .find_map(|place| unusable_at(envelope, place))
     }
 
     /// Applies the limit on decompression, and sets the type and the key from their places.

@@ -343,6 +343,7 @@ impl Source for JetStreamSource {
             .counts_nacks(true)
             .counts_deliveries(true)
             .has_broker_ids(true)
+            .has_fallback_type(true)
             .settle_setting("ack_wait")
             .redelivery_setting("max_age")
             .redelivery_remedy(REDELIVERY_REMEDY)

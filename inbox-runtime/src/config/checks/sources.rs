@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use inbox_core::Place;
-use inbox_core::adapter::Peer;
+use inbox_core::adapter::{Capabilities, Peer};
 use indexmap::IndexMap;
 
 use super::places;
 use crate::config::values::{Config, identifies_for};
 use crate::db::InboxDatabase;
 use crate::process::listens_to;
-use crate::settings::scope_call;
+use crate::settings::{SourceConfig, scope_call};
 use crate::wording::{list, place};
 
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
@@ -24,6 +24,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
         found.extend(scope_problem(source.scope(name)));
         if let Some(broker) = &source.broker {
             found.extend(broker.problems());
+            found.extend(unknown_types_problem(source, &broker.capabilities()).map(str::to_owned));
             check_listeners(config, name, broker.capabilities().peer, problems);
         }
         for problem in found {
@@ -87,6 +88,22 @@ fn shared_space_problem<Db: InboxDatabase>(
             Vec::from_iter(choices).join(", and "),
         )
 })
+}
+
+/// A source may drop a message only for the type that its producer gave it, and only if nobody waits for a response.
+fn unknown_types_problem(
+    source: &SourceConfig,
+    capabilities: &Capabilities,
+) -> Option<&'static str> {
+    let problem = if capabilities.peer == Peer::Client {
+        "`ignore_unknown_types` would tell a client that its request succeeded; remove it"
+    } else if capabilities.has_fallback_type && source.format.message_type.is_none() {
+        "a message without a type gets its key or subject as one, so `ignore_unknown_types` would drop it; say where \
+         the type is with `.message_type(..)`, such as \"header:type\", which also reads CloudEvents, or \"key\""
+    } else {
+        return None;
+    };
+    source.ignores_unknown_types.then_some(problem)
 }
 
 fn scope_problem(scope: Option<&str>) -> Option<String> {

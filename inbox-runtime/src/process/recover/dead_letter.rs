@@ -57,9 +57,9 @@ impl Invalid {
             Self::NoHandler(text) | Self::UnreadableRow(text) | Self::Incomplete(_, text) => {
                 FailureText::new(text)
             }
-            Self::UnreadableType(why) => FailureText::new(format_args!(
-                "the type cannot be read from the payload: {why}"
-            )),
+            Self::UnreadableType(why) => {
+                FailureText::new(format_args!("the type cannot be read: {why}"))
+            }
             Self::Untransformed(error) => FailureText::new(error.text()),
             Self::NoTenant(problem, _) => FailureText::new(problem),
             Self::NoId(problem) => FailureText::new(problem),

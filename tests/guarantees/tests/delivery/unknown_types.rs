@@ -4,6 +4,8 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase as _, bill, eventually, from_orders, order,
 };
 use inbox_runtime::admin::Filter;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, MessageId, Outcome, SourceConfig, Tx, inbox_handler,
@@ -46,7 +48,7 @@ fn viewed(id: &str) -> Envelope {
 async fn a_new_delivery_is_acked_and_counted_only_if_its_type_was_read() {
     for handler in [charge::handler(), charge_stored::handler()] {
         let sandbox = Sqlite::fresh(8).await;
-        let source = orders(&sandbox).message_type(["payload:/kind", "type"]);
+        let source = orders(&sandbox).message_type(["payload:/kind", "header:x-event", "type"]);
         let builder = sandbox
             .builder()
             .source("orders", source.ignore_unknown_types());
@@ -61,6 +63,12 @@ async fn a_new_delivery_is_acked_and_counted_only_if_its_type_was_read() {
             Envelope::new("{not JSON")
                 .id("unreadable")
                 .message_type("OrderViewed"),
+            Envelope::new(r#"{"kind":["OrderPlaced"]}"#)
+                .id("no text")
+                .message_type("OrderViewed"),
+            viewed("ambiguous")
+                .header("x-event", "OrderPlaced")
+                .header("x-event", "other"),
             order("placed"),
         ] {
             sandbox.deliver(message).await;
@@ -70,8 +78,11 @@ async fn a_new_delivery_is_acked_and_counted_only_if_its_type_was_read() {
         running.stop().await;
 
         sandbox.assert_stored_once("placed").await;
-        let dead = "SELECT message_id FROM inbox_dead_letters ORDER BY id";
-        assert_eq!(sandbox.texts(dead).await, ["untyped", "unreadable"]);
+        let dead = "SELECT message_id FROM inbox_dead_letters ORDER BY message_id";
+        assert_eq!(
+            sandbox.texts(dead).await,
+            ["ambiguous", "no text", "unreadable", "untyped"]
+        );
         assert_eq!(
             sandbox
                 .count("inbox_messages WHERE message_id <> 'placed'")
@@ -158,14 +169,49 @@ async fn the_option_belongs_to_one_source_also_in_the_test_kit() {
 }
 
 #[tokio::test]
-async fn a_local_source_cannot_have_the_option() {
+async fn the_option_is_refused_where_it_would_drop_more_than_unknown_types() {
     let sandbox = Sqlite::fresh(8).await;
-    let refused = billing(&sandbox, SourceConfig::local().ignore_unknown_types())
-        .build()
-        .await;
-    let refused = refused.unwrap_err().to_string();
-    assert!(
-        refused.contains("remove `.ignore_unknown_types("),
-        "{refused}"
-    );
+    for (source, says) in [
+        (SourceConfig::local(), "remove `.ignore_unknown_types("),
+        (
+            SourceConfig::new(Webhook::idempotent("/orders", |_| None)),
+            "tell a client",
+        ),
+        (nats(), "say where the type is"),
+    ] {
+        let refused = billing(&sandbox, source.ignore_unknown_types())
+            .build()
+            .await;
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains(says), "{refused}");
+    }
+}
+
+fn nats() -> SourceConfig {
+    SourceConfig::new(Nats::new("nats://127.0.0.1:1").consumer("SHOP", "billing"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nats_subject_is_not_taken_for_a_type_that_is_missing() {
+    let sandbox = Sqlite::fresh(8).await;
+    let inbox = TestInbox::start(&sandbox.pool, |builder| {
+        let source = nats().message_type("header:type").ignore_unknown_types();
+        builder.source("orders", source).register(charge::handler())
+    })
+    .await;
+    let sent = || Envelope::new("{}").id("m-1").key("shop.orders");
+    for name in ["type", "ce-type"] {
+        assert_eq!(
+            inbox.deliver(sent().header(name, "OrderViewed")).await,
+            TestOutcome::Ignored
+        );
+    }
+    let ambiguous = sent()
+        .id("m-2")
+        .header("ce-type", "OrderPlaced")
+        .header("ce-type", "other");
+    for message in [sent(), ambiguous] {
+        let outcome = inbox.deliver(message).await;
+        assert!(matches!(outcome, TestOutcome::DeadLetter(_)), "{outcome:?}");
+    }
 }
