@@ -249,7 +249,6 @@ impl<Db: InboxDatabase> Inbox<Db> {
         stopped
     }
 
-    /// Returns the route of every source that this process knows. A later one replaces an earlier one with its name.
     /// Not available: call [`run_until`](Self::run_until).
     #[doc(hidden)]
     pub fn run(self) -> Pending<ShutdownReport>
@@ -259,6 +258,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         pending()
     }
 
+    /// Returns the route of every source that this process knows. A later one replaces an earlier one with its name.
     fn routes(&self) -> Vec<&Route<Db>> {
         let receiving = self.receivers.iter().map(|receiver| &receiver.route);
         self.processor.routes().chain(receiving).collect()

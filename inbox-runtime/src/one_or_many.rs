@@ -15,7 +15,7 @@
 #[diagnostic::on_unimplemented(
     message = "expected a string or a list of strings, found `{Self}`",
     label = "not a string or a list of strings",
-    note = "write `\"first\"` or `[\"first\", \"second\"]`; where a place is expected, a `Place` works too"
+    note = "write `\"first\"`, `[\"first\", \"second\"]` or `names.iter().copied()`; a place can also be a `Place`"
 )]
 pub trait OneOrMany<T, Form> {
     /// Returns the values, in order.

@@ -16,13 +16,13 @@ const MAX_CHARS: usize = 60;
 #[must_use]
 pub fn inventory(envelope: &Envelope) -> String {
     let properties = [
-        ("Place::IdProperty", &envelope.id),
-        ("Place::TypeProperty", &envelope.message_type),
-        ("Place::KeyProperty", &envelope.key),
-        ("Place::CorrelationIdProperty", &envelope.correlation_id),
+        ("property", &envelope.id),
+        ("type", &envelope.message_type),
+        ("key", &envelope.key),
+        ("correlation_id", &envelope.correlation_id),
     ];
     let properties = properties.iter().filter(|(_, value)| value.is_some());
-    let mut places = Vec::from_iter(properties.map(|(place, _)| format!("`{place}`")));
+    let mut places = Vec::from_iter(properties.map(|(place, _)| format!("`{place:?}`")));
 
     let mut headers = Names::default();
     for (name, _) in envelope.headers.iter() {
@@ -30,15 +30,15 @@ pub fn inventory(envelope: &Envelope) -> String {
     }
     places.push(match headers.shown.is_empty() {
         true => "no headers".to_owned(),
-        false => format!("`Place::header(..)` for {headers}"),
+        false => format!("`\"header:..\"` for {headers}"),
     });
 
     let body = envelope.body().unwrap_or_default();
     match json::parse(&body, Names::default()) {
         Ok(fields) if !fields.shown.is_empty() => {
-            places.push(format!("`Place::payload(..)` for {fields}"));
+            places.push(format!("`\"payload:..\"` for {fields}"));
             if fields.shown.len() == 1 {
-                places.push("`Place::variant(\"\")` for the name of that field".to_owned());
+                places.push("`\"variant:\"` for the name of that field".to_owned());
             }
         }
         _ => places.push("no top-level JSON fields".to_owned()),
@@ -112,7 +112,7 @@ mod tests {
             .header("x-event", "hush");
         assert_eq!(
             inventory(&envelope),
-            "`Place::KeyProperty`; `Place::header(..)` for `x-event`; `Place::payload(..)` for `/a~1b`, `/order`"
+            r#"`"key"`; `"header:.."` for `x-event`; `"payload:.."` for `/a~1b`, `/order`"#
         );
         for payload in ["", "{}", r#"["hush"]"#, r#"{"hush": "#] {
             let listed = inventory(&Envelope::new(payload));

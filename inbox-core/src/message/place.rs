@@ -130,15 +130,16 @@ impl Place {
 }
 
 /// Reads a place as the attribute does. Any other text becomes [`Place::Invalid`].
-impl From<&str> for Place {
-    fn from(text: &str) -> Self {
+impl<Text: AsRef<str>> From<Text> for Place {
+    fn from(text: Text) -> Self {
+        let text = text.as_ref();
         parse(text).unwrap_or_else(|| Self::Invalid(text.to_owned()))
     }
 }
 
-impl From<String> for Place {
-    fn from(text: String) -> Self {
-        text.as_str().into()
+impl From<&Self> for Place {
+    fn from(place: &Self) -> Self {
+        place.clone()
     }
 }
 

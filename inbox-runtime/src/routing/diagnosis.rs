@@ -16,7 +16,8 @@ use crate::process::Invalid;
 const MAX_FURTHER: usize = 6;
 
 const UNLABELED_EVENT: &str = "the body looks like a structured CloudEvent, but the content type does not say so; set \
-    it in the producer, or if all messages of the source are such events, add this to its `SourceConfig`: \
+    it in the producer, or if all messages of the source are such events, add this to its `SourceConfig`, which \
+    changes its id rules: \
     `.id(\"cloudevents\").transform(|it| async { Ok(it.content_type(\"application/cloudevents+json\")) })`";
 
 impl<Db: InboxDatabase> Route<Db> {
@@ -32,9 +33,9 @@ impl<Db: InboxDatabase> Route<Db> {
             return first.text();
         }
         // The other problems follow from this one, and their remedies would treat the whole event as its data.
-        if handler.is_none_or(|spec| self.id_of(envelope, spec.id).is_err())
-            && is_unlabeled_event(envelope)
-        {
+        let lacks_id = self.id_of(envelope, handler.and_then(|it| it.id)).is_err();
+        let lacks_type = handler.is_none() && envelope.type_name().is_none();
+        if (lacks_id || lacks_type) && is_unlabeled_event(envelope) {
             return FailureText::new(format_args!(
                 "{UNLABELED_EVENT}. As a plain message, {}",
                 first.text().as_str()
@@ -119,8 +120,9 @@ fn with_remedy(problem: &Invalid, envelope: &Envelope) -> String {
              option; if the producer sends none, {}",
             match envelope.broker_id {
                 Some(_) =>
-                    "use `Place::BrokerId`, which recognizes redeliveries but not a producer's retries",
-                None => "combine fields that are unique together with `Place::parts`",
+                    "use `\"broker_id\"`, which recognizes redeliveries but not a producer's retries",
+                None =>
+                    "combine fields that are unique together, as in `\"(payload:/order|payload:/version)\"`",
             }
         ),
         Invalid::NoTenant(..) => "; correct the producer, or the place in `.tenant(..)`".to_owned(),

@@ -53,6 +53,7 @@ pub(super) fn as_if_requested(settings: &Settings, message: Envelope) -> Envelop
     read.id = read.id.or(message.id);
     read.message_type = read.message_type.or(message.message_type);
     read.key = read.key.or(message.key);
+    read.published_at = message.published_at;
     read.correlation_id = read.correlation_id.or(message.correlation_id);
     read
 }

@@ -90,9 +90,9 @@ fn transform_problems(source: &SourceConfig) -> Vec<String> {
     // Whether a transform has set the id cannot be told from its result, and a wrong guess would double effects.
     if format.has_transform() && source.id.is_none() && !has_client {
         problems.push(format!(
-            "a source with a transform must say where the id is; add `.id(Place::IdProperty)` if the transform sets \
+            "a source with a transform must say where the id is; add `.id(\"property\")` if the transform sets \
              it, or pass the source's own places to `.id(..)`: {:?}",
-            source.id_places()
+            Vec::from_iter(source.id_places().iter().map(Place::to_string))
         ));
     }
     problems
@@ -109,7 +109,8 @@ fn place_problems(source: &SourceConfig, purpose: Purpose, places: &[Place]) -> 
             && matches!(place, Place::TypeProperty | Place::CorrelationIdProperty)
         {
             problems.push(format!(
-                "the property `{place}` cannot identify a message: it is not unique; add to it with `Place::parts`"
+                "the property `{place}` cannot identify a message: it is not unique; add to it, as in \
+                 `\"({place}|payload:/id)\"`"
             ));
         }
         for part in place.flatten() {
@@ -168,11 +169,11 @@ fn part_problem(source: &SourceConfig, purpose: Purpose, part: &Place) -> Option
             "`Place::{part:?}` is only for `created_at`; choose another place"
         )),
         Place::BrokerId if purpose != Purpose::Id => {
-            Some("`Place::BrokerId` is only for the id; choose another place".to_owned())
+            Some("that is only for the id; choose another place".to_owned())
         }
         Place::BrokerId if !source.has_broker_ids() => Some(
             "this source gives a message no identity that survives a redelivery; have the producer send an id, or \
-             combine fields that are unique together with `Place::parts`"
+             combine fields that are unique together, as in `\"(payload:/order|payload:/version)\"`"
                 .to_owned(),
         ),
         _ if !purpose.is_identity() => None,

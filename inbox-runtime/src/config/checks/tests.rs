@@ -219,3 +219,18 @@ async fn correct_configurations_have_no_problems() {
         assert_eq!(super::problems(&builder.config), [""; 0]);
     }
 }
+
+#[test]
+fn places_can_come_from_a_configuration() {
+    let (text, place) = ("header:x-id".to_owned(), Place::header("x-id"));
+    let (texts, places) = (vec![text.clone()], vec![place]);
+    let source = SourceConfig::without_broker;
+    for source in [
+        source().id(&text),
+        source().id(&texts),
+        source().id(&["header:x-id"][..]),
+        source().id(&places[..]),
+    ] {
+        assert_eq!(source.id_places(), places);
+    }
+}

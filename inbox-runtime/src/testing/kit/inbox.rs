@@ -68,7 +68,9 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// the purge.
     ///
     /// Each source still [reads](crate::adapter::Source::read) its messages as in production. For example, a Stripe
-    /// endpoint takes the id and the type from the body, and drops the headers that it does not keep.
+    /// endpoint takes the id and the type from the body, and drops the headers that it does not keep. Where it finds no
+    /// id or type, those of the envelope stand in for the producer's. The kit does not apply a source's size limits or
+    /// `skip_null_bodies`, and a Redis message needs a payload.
     ///
     /// The test inbox creates its own inbox tables and drops them when it is dropped, so it never sees other messages
     /// in a development database. Changes that handlers commit to your tables remain.

@@ -153,6 +153,16 @@ async fn the_error_for_an_unlabeled_cloud_event_names_a_transform_that_reads_it(
             );
         }
     }
+
+    // This source reads such events in its own way, and must not be told to change their ids.
+    let plain = SourceConfig::new(kafka())
+        .id("payload:/id")
+        .message_type("payload:/type");
+    let outcome = booked(plain, Envelope::new(EVENT.replace("paid", "viewed"))).await;
+    assert!(
+        matches!(&outcome, Err(TestOutcome::DeadLetter(why)) if !why.contains("CloudEvent")),
+        "{outcome:?}"
+    );
 }
 
 #[inbox_handler(consumer = "audit")]

@@ -64,10 +64,10 @@ async fn an_unroutable_message_reports_all_its_problems_and_only_the_names_that_
         ".message_type(place)",
         "the tenant cannot be read",
         "the message id is missing",
-        "`Place::BrokerId`",
+        "`\"broker_id\"`",
         "the creation time from `payload:/at` is missing",
         "no ordering key",
-        "`header:x-id` is not a time",
+        "`header:x-id` is neither an RFC 3339 time",
         "`x-event`, `x-id`, `x-optional`",
         "`/account`, `/amount`",
     ] {
