@@ -4,7 +4,6 @@ use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase as _};
 use inbox_runtime::extract::Tenant;
 use inbox_runtime::{Envelope, InboxBuilder, SourceConfig, Tx, inbox_handler};
 use sqlx::Postgres;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/tenants.md");
 
@@ -12,7 +11,8 @@ const N: u64 = 2;
 
 fn with_slots(source: SourceConfig) -> SourceConfig {
     source.id("property").transform(|envelope| async move {
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&envelope.id);
+        let id = envelope.id.as_deref().unwrap_or_default();
+        let hash: u64 = id.bytes().map(u64::from).sum(); // the same in every release
         Ok(envelope.key((hash % N).to_string()))
     })
 }
