@@ -911,17 +911,18 @@ async fn connecting_to_an_unresponsive_server_times_out() {
 
 #[tokio::test]
 async fn an_encrypted_url_is_never_plain_text() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let reading = tokio::task::spawn_blocking(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        let limit = Some(Duration::from_millis(500));
-        stream.set_read_timeout(limit).unwrap();
+    // A blocking task would keep a failed test from ending.
+    let reading = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
         let mut first = [0; 8];
-        let length = stream.read(&mut first).unwrap_or(0);
-        first[..length].to_vec()
+        tokio::io::AsyncReadExt::read_exact(&mut stream, &mut first)
+            .await
+            .unwrap();
+        first
     });
-    let url = format!("amqps://guest:hunter2@127.0.0.1:{port}/%2f?connection_timeout=2000");
+    let url = format!("amqps://guest:hunter2@127.0.0.1:{port}/%2f");
     let error = refused(&RabbitMq::new(url).queue("orders")).await;
     assert!(error.contains("TLS"), "{error}");
     let first = reading.await.unwrap();

@@ -97,10 +97,10 @@ fn ids(seed: u64) -> BTreeSet<String> {
             shorter,
             id,
         ];
-        ids.extend(
-            next.into_iter()
-                .filter(|id| id.len() <= LONGEST && !id.trim().is_empty()),
-        );
+        // An id that ends with U+001F would look like one with a tenant, and is dead-lettered.
+        let is_valid =
+            |id: &String| id.len() <= LONGEST && !id.trim().is_empty() && !id.ends_with('\u{1f}');
+        ids.extend(next.into_iter().filter(is_valid));
     }
     assert!(ids.iter().filter(|id| id.len() == LONGEST).count() >= 50);
     ids
