@@ -52,7 +52,7 @@ impl Failures {
 
     fn push(&self, bit: u32) {
         let shifted = |bits: u32| Some((bits << 1 | bit) & WINDOW);
-        let _ = self.recent.fetch_update(Relaxed, Relaxed, shifted);
+        let _ = self.recent.try_update(Relaxed, Relaxed, shifted);
     }
 }
 
