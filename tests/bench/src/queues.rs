@@ -20,6 +20,9 @@ Compare these rows with `stored` in the first table. They run apalis-postgres 1.
 tuned: they fetch 100 jobs at a time, and do not ping connections. River instead has 64 jobs in flight on the same pool,
 and waits 1 ms between fetches. Unlike in the first table, each turn starts with new connections.
 
+Compare `dbos` with `step` instead. It runs 4 workflows of DBOS 0.5.0 at a time, with the message's id as theirs. Each
+makes one instant call, and then applies its message in a second step. DBOS has its own pool of ten connections.
+
 They do not guarantee the same:
 
 | rows | after a crash | if a message is delivered twice |
@@ -38,6 +41,14 @@ enum Usage {
     Claiming,
     /// Many jobs are enqueued with one statement, and the queue itself rejects duplicates.
     Unique,
+    /// Each message starts a workflow, whose last step claims the message first.
+    Workflow,
+}
+
+impl Usage {
+    const fn claims(self) -> bool {
+        matches!(self, Self::Claiming | Self::Workflow)
+    }
 }
 
 pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
@@ -45,6 +56,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         let description = match usage {
             Usage::OneByOne => "Enqueued one by one, without a claim",
             Usage::Claiming => "Enqueued 100 at a time, with a claim",
+            Usage::Workflow => "A workflow with one instant step, and then one with a claim",
             Usage::Unique => {
                 "Enqueued 100 at a time, as unique jobs that complete in the handler's transaction"
             }
@@ -59,6 +71,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         rows: vec![
             row("apalis", "apalis-postgres", Usage::OneByOne),
             row("apalis-bulk", "apalis-postgres", Usage::Claiming),
+            row("dbos", "dbos", Usage::Workflow),
             row("graphile", "graphile_worker", Usage::OneByOne),
             row("graphile-bulk", "graphile_worker", Usage::Claiming),
             row("river", "riverqueue", Usage::Unique),
@@ -83,7 +96,7 @@ async fn compare(
                 Side::ByHand => ledger::run_loop(&pool, work, Some(database.server())).await?,
                 Side::Contender => run(database, path, &work, queue, usage).await?,
             };
-            let has_claims = side == Side::ByHand || usage == Usage::Claiming;
+            let has_claims = side == Side::ByHand || usage.claims();
             ledger::check(&pool, messages, if has_claims { messages } else { 0 }).await?;
             Ok(taken)
         };
@@ -109,8 +122,8 @@ async fn run(
         "queue": queue,
         "url": database.place(path).to_url_lossy().as_str(),
         "concurrency": WORKERS,
-        "claims": usage == Usage::Claiming,
-        "one_by_one": usage == Usage::OneByOne,
+        "claims": usage.claims(),
+        "one_by_one": matches!(usage, Usage::OneByOne | Usage::Workflow),
         "jobs": jobs,
     });
     let (mut program, mut input) = Program::start("INBOX_BENCH_QUEUES", &[])?;

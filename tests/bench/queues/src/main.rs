@@ -4,6 +4,7 @@
 //! `done` after the last effect is committed. The benchmark measures the time between the two and checks the effects.
 
 mod on_apalis;
+mod on_dbos;
 mod on_graphile;
 mod on_river;
 mod on_sqlxmq;
@@ -16,6 +17,7 @@ async fn main() -> Result<()> {
     let run: &Run = Box::leak(serde_json::from_reader(std::io::stdin().lock())?);
     match run.queue.as_str() {
         "apalis-postgres" => on_apalis::measure(run).await,
+        "dbos" => on_dbos::measure(run).await,
         "graphile_worker" => on_graphile::measure(run).await,
         "riverqueue" => on_river::measure(run).await,
         "sqlxmq" => on_sqlxmq::measure(run).await,
