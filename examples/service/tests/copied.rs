@@ -36,6 +36,23 @@ fn readme_and_guide_show_these_files() {
     }
 }
 
+#[test]
+fn the_readme_quotes_a_real_error_and_a_real_test() {
+    let readme = include_str!("../../../README.md");
+    for (fence, original) in [
+        (
+            "```text\n",
+            include_str!("../../../tests/ui/body/commit_in_handler.stderr"),
+        ),
+        ("```rust,ignore\n", include_str!("../src/tests.rs")),
+    ] {
+        let (_, quoted) = readme.split_once(fence).unwrap();
+        for line in quoted.lines().take_while(|line| *line != "```") {
+            assert!(original.contains(line), "not found: {line}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn an_order_that_is_sent_twice_is_charged_once_and_sigterm_stops_the_service() {
     let sandbox = Postgres::fresh(1).await;
