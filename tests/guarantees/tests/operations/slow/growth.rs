@@ -1,6 +1,8 @@
 //! Periodic work reads no more in large tables than in small ones, and works with very many consumers.
 
+use std::collections::HashMap;
 use std::fs;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_guarantees::servers::OwnServer;
@@ -148,23 +150,18 @@ impl Metered for Sqlite {
         let options = options
             .pragma("cache_size", "100")
             .thread_name(|_| THREAD.to_owned());
-        let pool = sandbox
-            .pool
-            .options()
-            .clone()
-            .max_connections(10)
-            .connect_lazy_with(options);
         let read_by = |thread: fs::DirEntry| {
             let read = |name| fs::read_to_string(thread.path().join(name)).ok();
             read("comm").filter(|name| name.trim() == THREAD)?;
-            read("io")?
+            let bytes = read("io")?
                 .lines()
                 .next()?
                 .strip_prefix("rchar: ")?
                 .parse::<i64>()
-                .ok()
+                .ok()?;
+            Some((thread.file_name(), bytes))
         };
-        let threads = || {
+        let threads = move || {
             fs::read_dir("/proc/self/task")
                 .unwrap()
                 .flatten()
@@ -174,8 +171,23 @@ impl Metered for Sqlite {
             threads().count() == 0
         })
         .await;
+
+        // Stopping an inbox closes a connection that is in use, and the thread's count ends with it.
+        let counts = Arc::new(Mutex::new(HashMap::new()));
+        let recorded = Arc::clone(&counts);
+        let pool = sandbox
+            .pool
+            .options()
+            .clone()
+            .max_connections(10)
+            .after_release(move |_, _| {
+                recorded.lock().unwrap().extend(threads());
+                Box::pin(async { Ok(true) })
+            })
+            .connect_lazy_with(options);
         work(pool.clone()).await;
-        let bytes: i64 = threads().sum();
+        counts.lock().unwrap().extend(threads());
+        let bytes: i64 = counts.lock().unwrap().values().sum();
         pool.close().await;
         bytes / 4096
     }
