@@ -69,16 +69,11 @@ on_each_database_tiered!(
                 .all(|(name, count)| found[name] == *count)
         })
         .await;
-        // Rows are counted less often than a process reports.
-        eventually("the counts of the unfinished rows", || async {
-            let found = &asked(url, "status", 1).await["unfinished"];
-            [("dead_letters", 4), ("waiting", 3), ("blocked_keys", 2)]
-                .iter()
-                .all(|(name, count)| found[name] == *count)
-                && found["outbox"]["dead"] == 1
-        })
-        .await;
         let status = asked(url, "status", 1).await;
+        for (name, count) in [("dead_letters", 4), ("waiting", 3), ("blocked_keys", 2)] {
+            assert_eq!(status["unfinished"][name], count, "{name}: {status}");
+        }
+        assert_eq!(status["unfinished"]["outbox"]["dead"], 1);
         assert_eq!(status["consumers"]["billing"]["processes"], 1);
         assert_eq!(
             status["processes"][0]["sources"],

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, order};
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, eventually, order,
+};
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::config::Retention;
@@ -155,10 +157,22 @@ impl<Db: Served> Incident<Db> {
         incident
             .sandbox
             .until_count(
-                1,
-                "(SELECT DISTINCT kind FROM inbox_reports WHERE kind = 'process') AS kinds",
+                2,
+                "(SELECT DISTINCT kind FROM inbox_reports WHERE kind IN ('process', 'counts')) AS kinds",
             )
             .await;
+        // While the service runs, the console shows its last counts, which may be from before these rows.
+        eventually("the service has counted the rows", || async {
+            let admin = incident.sandbox.admin().await;
+            let rows = Box::pin(admin.status()).await.unwrap().unfinished;
+            [
+                rows.dead_letters,
+                rows.waiting,
+                rows.blocked_keys,
+                rows.outbox.dead,
+            ] == [4, 3, 2, 1]
+        })
+        .await;
         incident
     }
 
