@@ -28,7 +28,8 @@ SELECT started,
         LATERAL (SELECT FROM {dead_letters} WHERE message_id = claim.id AND consumer_name = $3 LIMIT 1) AS letter
         LIMIT 1),
     pg_backend_pid(),
-    concat(pg_advisory_xact_lock_shared(started), CASE WHEN $1 IS NULL THEN {set_timeout}({lock_timeout}) END)
+    concat(pg_advisory_xact_lock_shared(started), CASE WHEN $1 IS NULL THEN {set_timeout}({lock_timeout}) END),
+    {unless_read_only}
 FROM (SELECT (extract(epoch FROM now()) * 1000000)::bigint) AS transaction (started);
 
 -- name: fence

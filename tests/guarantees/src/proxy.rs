@@ -21,8 +21,12 @@ const COMMIT: &[u8] = b"COMMIT\0";
 /// Matches a COMMIT that is followed by the next transaction. It commits messages only if a fence precedes it.
 const COMMIT_AND_GO_ON: [&[u8]; 2] = [b"COMMIT; BEGIN", b"COMMIT AND CHAIN; "];
 const FENCE: &[u8] = b"EXECUTE inbox_fence";
-/// Appears only once a session has finished its setup and processes messages.
-const WORK: &[u8] = b"EXECUTE inbox_";
+/// These appear only once a session has finished its setup and processes messages.
+const WORK: [&[u8]; 3] = [
+    b"EXECUTE inbox_claim",
+    b"EXECUTE inbox_existing",
+    b"EXECUTE inbox_lease",
+];
 /// Appears when a session that has claimed returns to the pool, as it does after the trial claim at startup.
 const RELEASE: &[u8] = b"DEALLOCATE inbox_";
 
@@ -248,7 +252,7 @@ async fn requests(
     met: watch::Sender<Option<AtCommit>>,
 ) -> std::io::Result<()> {
     let mut held = control.holding.subscribe();
-    let mut work = Finder::of(WORK);
+    let mut work = WORK.map(Finder::of);
     let mut fence = Finder::of(FENCE);
     let mut last_commit = Finder::of(COMMIT);
     let [mut begin, mut chain] = COMMIT_AND_GO_ON.map(Finder::of);
@@ -267,7 +271,7 @@ async fn requests(
         }
         let _ = held.wait_for(|holding| !holding).await;
         works |= match language {
-            Language::Postgres => work.complete_in(&buffer[..n]),
+            Language::Postgres => work.iter_mut().any(|it| it.complete_in(&buffer[..n])),
             Language::MySql => xa_work.complete_in(&buffer[..n]),
         };
         works &= !release.complete_in(&buffer[..n]);

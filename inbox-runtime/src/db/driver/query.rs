@@ -474,6 +474,12 @@ pub(in crate::db) fn check_depth<Db: inbox_core::handler::Database>(
     )))
 }
 
+/// Returns the error for a session that may not write. It counts as a lost connection, so messages wait at no cost, and
+/// the session is closed. After a move, only a new connection reaches the new server.
+pub(in crate::db) fn read_only() -> sqlx::Error {
+    std::io::Error::other("the database is read-only").into()
+}
+
 /// Returns the error for a driver that is out of sync with the server. The session must be closed.
 pub(in crate::db) fn out_of_sync() -> sqlx::Error {
     sqlx::Error::Protocol(

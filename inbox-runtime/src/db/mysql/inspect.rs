@@ -61,7 +61,10 @@ pub(super) async fn inspect(
         due_index_hint,
     };
     // Otherwise this check would fail for a reason that was already reported.
-    if flavor.is_supported() && settings.is_on("autocommit") && !settings.is_on("read_only") {
+    let is_writable = read_only_switches(flavor)
+        .iter()
+        .all(|it| !settings.is_on(it));
+    if flavor.is_supported() && settings.is_on("autocommit") && is_writable {
         findings.extend(check_transaction(conn, &statements, options).await?);
     }
     Ok(Inspection {
@@ -72,6 +75,12 @@ pub(super) async fn inspect(
             "max_allowed_packet",
         ),
     })
+}
+
+/// Returns the settings that keep a session from writing.
+fn read_only_switches(flavor: Flavor) -> [&'static str; 3] {
+    let [_, of_transactions] = flavor.transaction_settings();
+    ["read_only", "super_read_only", of_transactions]
 }
 
 /// Finds the index of due messages by its columns, because a renamed table keeps the names of its indexes.
@@ -152,10 +161,11 @@ fn check_server(
              connect directly",
         ));
     }
-    for name in ["read_only", "super_read_only"] {
+    for name in read_only_switches(flavor) {
         if settings.is_on(name) {
             findings.push(Finding::cannot_write(format!(
-                "{name} is on: the server is a replica, but the inbox must write; connect the pool to the primary"
+                "{name} is on, as on a replica, but the inbox must write; connect the pool to the primary, or \
+                 turn it off"
             )));
         }
     }

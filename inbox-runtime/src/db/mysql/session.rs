@@ -14,7 +14,7 @@ use super::settings::PoolSettings;
 use crate::db::database::{Backend, Sessions};
 use crate::db::driver::begin::Begin;
 use crate::db::driver::query::{
-    QueryResults, begin_counted, check_depth, one_row, out_of_sync, run, unwind_to,
+    QueryResults, begin_counted, check_depth, one_row, out_of_sync, read_only, run, unwind_to,
 };
 
 #[derive(Debug)]
@@ -103,6 +103,9 @@ impl Sessions for MySql {
     ) -> sqlx::Result<Backend<Self>> {
         let conn = tx.conn();
         let settings = PoolSettings::read(conn, statements.flavor).await?;
+        if settings.is_read_only {
+            return Err(read_only());
+        }
         // The raw COMMIT below ends this transaction without telling the driver, which keeps counting it.
         begin_counted::<Self>(conn, "START TRANSACTION").await?;
         let process_list = statements.flavor.process_list();
@@ -197,10 +200,7 @@ pub(super) fn set_options(flavor: Flavor, begin: Begin) -> impl Display {
                 ", {name} = IF(@@{name} > 0 AND @@{name} < {limit}, @@{name}, CAST({limit} AS UNSIGNED))"
             )?;
         }
-        let [level, read_only] = flavor.transaction_settings();
-        write!(
-            f,
-            ", {level} = '{isolation}', {read_only} = 0{check_writes}"
-        )
+        let [level, _] = flavor.transaction_settings();
+        write!(f, ", {level} = '{isolation}'{check_writes}")
     })
 }

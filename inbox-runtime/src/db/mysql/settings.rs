@@ -13,18 +13,22 @@ pub(super) struct PoolSettings {
     pub(super) restore: String,
     /// `innodb_lock_wait_timeout`.
     pub(super) lock_wait: String,
+    /// `transaction_read_only`, which a session gets from the server when it connects.
+    pub(super) is_read_only: bool,
 }
 
 impl PoolSettings {
     pub(super) async fn read(conn: &mut MySqlConnection, flavor: Flavor) -> sqlx::Result<Self> {
+        let [isolation, read_only] = flavor.transaction_settings();
         let mut names = vec![
             "innodb_lock_wait_timeout",
+            read_only,
+            isolation,
             "unique_checks",
             "character_set_client",
             "character_set_results",
             "collation_connection",
         ];
-        names.extend(flavor.transaction_settings());
         names.extend(flavor.limits().map(|(name, _)| name));
         if flavor.has_snapshot_isolation {
             names.push("innodb_snapshot_isolation");
@@ -39,6 +43,8 @@ impl PoolSettings {
         Ok(Self {
             restore,
             lock_wait: row.text(0)?,
+            // MySQL shows a number, and MariaDB a word.
+            is_read_only: matches!(&*row.text(1)?, "1" | "ON"),
         })
     }
 }

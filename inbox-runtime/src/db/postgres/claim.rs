@@ -16,7 +16,7 @@ use super::durability::{push_commit, record_server};
 use super::literals::{bytes_of_hex, epoch_seconds, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
 use super::prepared::Prepared;
-use super::session::{begin_to_read, between_transactions, push_begin};
+use super::session::{begin_to_read, between_transactions, push_begin_unchecked};
 use crate::db::database::{Backend, Claiming, Partitioning as _};
 use crate::db::driver::dialect::{Hex, time_literal};
 use crate::db::driver::query::{Query, QueryResults, Row, check_depth, out_of_sync, run};
@@ -57,6 +57,7 @@ impl Claiming for Postgres {
         if backend.state.transaction == 0 {
             let mut pipeline = Pipeline::new(backend);
             let adopt = pipeline.push(pipeline.statements.sql.adopt_claim.text());
+            pipeline.writable = Some(adopt);
             let results = pipeline.run().await?;
             let row = results.rows_of(adopt).first().ok_or_else(out_of_sync)?;
             backend
@@ -144,7 +145,7 @@ pub(super) struct SentClaims<'a> {
 /// Adds BEGIN, the claims and, if any of them needs it, their history.
 pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -> SentClaims<'a> {
     let (claims, mark) = (group.claims, ClaimMark::random());
-    push_begin(pipeline, group.begin);
+    push_begin_unchecked(pipeline, group.begin);
     let lock_timeout = text(group.fails_on_lock.then_some(SHARED_LOCK_TIMEOUT));
     if group.fails_on_lock {
         pipeline.push(format_args!("SET LOCAL lock_timeout = {lock_timeout}"));
@@ -185,6 +186,8 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
             format_args!("{lock_timeout},{ids},{consumer}"),
         )
     });
+    // A single duplicate is not checked. It writes nothing, unless a rerun adopts its claim.
+    pipeline.writable = Some(claimed.unwrap_or(insert));
     // This comes last, so that it sees any purge that has deleted a claim or a discarded dead letter.
     let boundaries = timed.map(|_| pipeline.execute(Prepared::Boundaries, consumer));
     SentClaims {

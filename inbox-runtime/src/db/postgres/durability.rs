@@ -66,7 +66,7 @@ impl Replicating for Postgres {
     async fn flush(conn: &mut PgConnection, statements: &Statements) -> sqlx::Result<Server> {
         let level = text(&*statements.synchronous_commit).to_string();
         let flush = format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; SET LOCAL synchronous_commit = {level}; {WRITE_WAL}; \
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL synchronous_commit = {level}; {WRITE_WAL}; \
              {IDENTIFY}; COMMIT"
         );
         one_row::<Self>(conn, flush).await?.integer(0).map(Server)

@@ -114,7 +114,9 @@ pub(super) async fn inspect(
     let stronger_level = durability::stronger_level();
     let is_local = options.behind_pooler.to_string();
     let citus_guard = format!(", set_config('{}', '{}', {is_local})", GUARD.0, GUARD.1);
+    let unless_read_only = unless_read_only(options.behind_pooler, pool_value(READ_ONLY.0));
     let mut files = SqlFiles::new(SQL_FILES, &names)
+        .with("unless_read_only", &unless_read_only)
         .with("role", &role)
         .with("is_local", &is_local)
         .with("stronger_level", &stronger_level)
@@ -155,6 +157,20 @@ pub(super) async fn inspect(
             "the largest value that can be read as text",
         ),
     })
+}
+
+/// Returns an expression that divides by zero if the application's transactions would be read-only on this session.
+fn unless_read_only(behind_pooler: bool, set_by_pool: Option<&str>) -> String {
+    let (name, on) = READ_ONLY;
+    if behind_pooler {
+        return format!("1 / (current_setting('{name}') <> '{on}')::int");
+    }
+    // The worker's own value hides the server's. Setting NULL returns the server's, also after a reload, and the second
+    // call undoes that. `pg_settings.reset_val` has it too, but that view formats every setting.
+    format!(
+        "1 / (set_config('{name}', {}, true) <> set_config('{name}', '{on}', true))::int",
+        text(set_by_pool)
+    )
 }
 
 /// Returns the configured schema, or else the one in which the search path finds the tables or would create them.

@@ -7,10 +7,11 @@ use std::time::SystemTime;
 use sqlx::{PgConnection, Postgres, Row as _};
 
 use super::dialect::{INDEX_PLANS, Statements};
+use super::errors::{DIVISION_BY_ZERO, sqlstate};
 use super::interrupt::{Interrupt, Target};
 use super::prepared::{Prepared, inline};
 use crate::db::database::Backend;
-use crate::db::driver::query::{QueryResults, Row, out_of_sync};
+use crate::db::driver::query::{QueryResults, Row, out_of_sync, read_only};
 use crate::db::worker::durability::Server;
 
 #[derive(Debug)]
@@ -87,6 +88,8 @@ pub(super) struct Pipeline<'s> {
     length: usize,
     /// The PREPAREs in the text, with their positions.
     preparing: Vec<(usize, Prepared)>,
+    /// The position of the statement that fails if the database is read-only.
+    pub(super) writable: Option<usize>,
 }
 
 impl<'s> Pipeline<'s> {
@@ -103,6 +106,7 @@ impl<'s> Pipeline<'s> {
             text: String::with_capacity(1024),
             length: 0,
             preparing: Vec::new(),
+            writable: None,
         }
     }
 
@@ -154,14 +158,13 @@ impl<'s> Pipeline<'s> {
     }
 
     /// Like [`execute`](Self::execute), for a statement without parameters.
-    pub(super) fn call(&mut self, statement: Prepared) {
+    pub(super) fn call(&mut self, statement: Prepared) -> usize {
         if self.statements.behind_pooler {
-            self.execute(statement, "");
-            return;
+            return self.execute(statement, "");
         }
         self.prepare(statement);
         let name = self.state.name_of(statement);
-        self.push(format_args!("EXECUTE {name}"));
+        self.push(format_args!("EXECUTE {name}"))
     }
 
     /// Like [`execute`](Self::execute), for a statement that must find its rows through an index.
@@ -198,7 +201,12 @@ impl<'s> Pipeline<'s> {
 
     /// Sends the statements, and returns results that show which one failed.
     pub(super) async fn send(self) -> QueryResults<Postgres> {
-        let results = QueryResults::to(self.conn, self.text).await;
+        let mut results = QueryResults::to(self.conn, self.text).await;
+        if self.writable == Some(results.completed() + 1)
+            && results.error.as_ref().and_then(sqlstate) == Some(DIVISION_BY_ZERO)
+        {
+            results.error = Some(read_only());
+        }
         for (position, statement) in self.preparing {
             // A rollback does not undo a PREPARE.
             if position <= results.completed() {

@@ -8,6 +8,7 @@ use crate::db::driver::templates::Template;
 /// A statement that a session prepares when it first needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Prepared {
+    Writable,
     Claim,
     ClaimUnpartitioned,
     ClaimPartitioned,
@@ -31,6 +32,7 @@ pub(super) enum Prepared {
 impl Prepared {
     pub(super) const fn name(self) -> &'static str {
         match self {
+            Self::Writable => "inbox_writable",
             Self::Claim => "inbox_claim",
             Self::ClaimUnpartitioned => "inbox_claim_unpartitioned",
             Self::ClaimPartitioned => "inbox_claim_partitioned",
@@ -55,6 +57,7 @@ impl Prepared {
     /// Returns the PREPARE statement.
     pub(super) const fn template(self, sql: &PostgresSql) -> &Template {
         match self {
+            Self::Writable => &sql.writable,
             Self::Claim => &sql.claim,
             Self::ClaimUnpartitioned => &sql.claim_unpartitioned,
             Self::ClaimPartitioned => &sql.claim_partitioned,

@@ -94,7 +94,7 @@ fn begin(statements: &Statements) -> String {
         .distributed()
         .map_or("SET LOCAL synchronous_commit = off;", |_| "");
     format!(
-        "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE; \
+        "BEGIN ISOLATION LEVEL READ COMMITTED; \
          SET LOCAL lock_timeout = {wait}; SET LOCAL statement_timeout = {limit}; \
          SET LOCAL idle_in_transaction_session_timeout = {limit}; \
          SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL enable_sort = off; \

@@ -1,6 +1,5 @@
 //! Sessions on PostgreSQL. Their state belongs to the application, except for `guard` and a worker's timeouts.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -19,13 +18,13 @@ use crate::db::database::{Backend, Replicating as _, Sessions};
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::Dialect as _;
 use crate::db::driver::lock::locking;
-use crate::db::driver::query::{begin_counted, check_depth, out_of_sync, unwind_to};
+use crate::db::driver::query::{begin_counted, check_depth, out_of_sync, read_only, unwind_to};
 
 /// Begins a transaction in which each statement sees all committed data, regardless of the database's default.
 pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
-/// Divides by zero if an administrator has made the database read-only, which the inbox's BEGIN READ WRITE would
-/// override. RAISE would be clearer, but loading PL/pgSQL costs a new session as much as several messages.
+/// Divides by zero if an administrator has made the database read-only, so that tasks wait for a session as in an
+/// outage. RAISE would be clearer, but loading PL/pgSQL costs a new session as much as several messages.
 const UNLESS_FROZEN: &str = "SELECT 1 / (current_setting('transaction_read_only') = 'off')::int";
 
 /// Returns how many more levels of transactions the driver counts than the server has.
@@ -66,7 +65,7 @@ impl Sessions for Postgres {
         let setup = pipeline.into_text();
         let begun = begin_counted::<Self>(backend.tx.conn(), setup).await;
         begun.map_err(|error| match sqlstate(&error) {
-            Some(DIVISION_BY_ZERO) => io::Error::other("the database is read-only").into(),
+            Some(DIVISION_BY_ZERO) => read_only(),
             _ => error,
         })?;
         for _ in 0..spare_levels(&backend.statements) {
@@ -175,11 +174,17 @@ pub(super) fn between_transactions(backend: &mut Backend<Postgres>) -> sqlx::Res
     Ok(pipeline)
 }
 
-/// Adds BEGIN, and the timeouts that differ from the worker's.
+/// Adds the statements that begin a transaction without claims. They fail if the database is read-only.
+pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &Begin) {
+    push_begin_unchecked(pipeline, begin);
+    pipeline.writable = Some(pipeline.call(Prepared::Writable));
+}
+
+/// Adds BEGIN, and the timeouts that differ from the worker's. The caller must check that the database is writable.
 ///
 /// Between two transactions at the default isolation level, it uses COMMIT AND CHAIN instead of BEGIN if it can, which
 /// saves the server about 3% of a small message's cost.
-pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &Begin) {
+pub(super) fn push_begin_unchecked(pipeline: &mut Pipeline<'_>, begin: &Begin) {
     let statements = pipeline.statements;
     let is_chainable = begin.isolation == Isolation::ReadCommitted && statements.can_chain();
     let was_chainable = std::mem::replace(&mut pipeline.state.is_chainable, is_chainable);

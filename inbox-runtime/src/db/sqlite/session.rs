@@ -9,9 +9,10 @@ use inbox_core::__internal::{WorkerTx, driver};
 use sqlx::{Sqlite, SqliteConnection, SqlitePool};
 
 use super::dialect::Statements;
+use super::errors::{READONLY, result_code};
 use crate::db::database::{Backend, Sessions};
 use crate::db::driver::begin::Begin;
-use crate::db::driver::query::{begin_counted, one_row, run, unwind_to};
+use crate::db::driver::query::{begin_counted, one_row, read_only, run, unwind_to};
 
 /// The number of virtual machine instructions between checks for an interrupt, which is a few microseconds.
 const PROGRESS_STEP: i32 = 1000;
@@ -75,10 +76,19 @@ impl Sessions for Sqlite {
         let conn = tx.conn();
         let state = State {
             flags: Arc::default(),
-            busy_timeout: replace_busy_timeout(conn, statements.claim_timeout).await?,
+            busy_timeout: replace_busy_timeout(conn, Duration::ZERO).await?,
             schema_version: None,
             sent_commit: false,
         };
+        // The relay sends before it begins a transaction, so it would repeat messages that it cannot mark as sent.
+        // SQLite refuses a read-only connection before it asks for the lock, so this need not wait for other writers.
+        let write = format!("DELETE FROM {} WHERE FALSE", statements.tables.locks);
+        if let Err(error) = run::<Self>(conn, write).await
+            && result_code(&error) == Some(READONLY)
+        {
+            return Err(read_only());
+        }
+        replace_busy_timeout(conn, statements.claim_timeout).await?;
         state.set_hooks(conn).await?;
         Ok(Backend {
             tx,

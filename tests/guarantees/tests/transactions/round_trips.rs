@@ -364,14 +364,14 @@ async fn a_step_is_leased_in_one_round_trip_and_its_result_is_a_parameter() {
     /// The claim, and the history with its four planner settings.
     const FULL_CLAIM: usize = CLAIM + 5;
     const ROLLBACK: usize = 1;
-    /// BEGIN, its timeout, the upsert and COMMIT.
-    const STEP: usize = 4;
+    /// BEGIN, its timeout, the check for a read-only database, the upsert and COMMIT.
+    const STEP: usize = 5;
 
     let worker = TappedWorker::running(with_step::handler()).await;
     worker.publish(["m-1"]);
     let trips = worker.asked().await;
     let expected = [
-        FULL_CLAIM, ROLLBACK, STEP, 2, 1, 1, FULL_CLAIM, OWN, OWN, COMMIT,
+        FULL_CLAIM, ROLLBACK, STEP, 3, 1, 1, FULL_CLAIM, OWN, OWN, COMMIT,
     ];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     for secret in ["hunter2", "68756e74657232"] {
