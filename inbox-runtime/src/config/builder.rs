@@ -585,6 +585,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// crash, the messages are retried when their leases expire. Defaults to 30 seconds, and must be between 1 second
     /// and 7 days.
     ///
+    /// A handler that blocks its thread for this long can prevent the renewal, which costs its message an attempt. Run
+    /// such work in [`spawn_blocking`](tokio::task::spawn_blocking).
+    ///
     /// # Examples
     ///
     /// ```

@@ -4,6 +4,7 @@
 //! where they wait, and when they are acknowledged.
 
 mod attempts;
+mod blocking;
 mod call;
 mod connection;
 mod error_type;

@@ -5,18 +5,19 @@
 //! which.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 
 use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
 use super::connection::Connection;
-use super::error_type;
 use super::failure::Abort;
 use super::group::{Group, Lookahead, Outcomes};
-use super::outcome::{Finished, Retry};
+use super::outcome::{Cause, Finished, Retry};
 use super::recover::{Recovery, recover, resume};
 use super::stages::{after_steps, claim, commit, fence, handle, skip, starts};
 use super::steps::run_steps;
+use super::{blocking, error_type};
 use crate::backoff;
 use crate::db::{InboxDatabase, Session};
 use crate::log_limit::log_limited;
@@ -72,24 +73,35 @@ pub(crate) async fn process<Db: InboxDatabase>(
     recovery: &mut dyn Recovery<Db>,
 ) -> Outcomes {
     let (span, mut error) = (group.span(conn.cx), None);
+    // The messages of a group that loses its leases run alone next time.
+    let is_watched = group.is_single() && group.first_message().row.is_some();
+    let lease = is_watched.then_some(conn.cx.settings.lease);
     let pass = async {
-        let outcome = match resume(conn, &mut group).await {
-            Some(outcome) => outcome,
-            None => match transact(conn, &mut group, lookahead).await {
-                Ok(finished) => Ok(finished),
-                Err(abort) => {
-                    if let Abort::Failed(failure) = &abort {
-                        error = error_type::of_failure(failure);
-                    }
-                    if let Some(text) = abort.error() {
-                        group.handler.counters.activity.record_error(text.as_str());
-                    }
-                    // Recovery can take long, and other workers could run the next group meanwhile.
-                    conn.claimed_ahead = None;
-                    lookahead.cancel();
-                    recover(conn, &mut group, abort, recovery).boxed().await
-                }
-            },
+        let outcome = 'outcome: {
+            if let Some(outcome) = resume(conn, &mut group).await {
+                break 'outcome outcome;
+            }
+            let (ended, has_blocked) =
+                blocking::watch(lease, pin!(transact(conn, &mut group, lookahead))).await;
+            let abort = match ended {
+                Ok(finished) => break 'outcome Ok(finished),
+                Err(abort) => abort,
+            };
+            if let Abort::Failed(failure) = &abort {
+                error = error_type::of_failure(failure);
+            }
+            if let Some(text) = abort.error() {
+                group.handler.counters.activity.record_error(text.as_str());
+            }
+            // Recovery can take long, and other workers could run the next group meanwhile.
+            conn.claimed_ahead = None;
+            lookahead.cancel();
+            let outcome = recover(conn, &mut group, abort, recovery).boxed().await;
+            if has_blocked && outcome.is_err_and(|it| !matches!(it.cause, Cause::Failed { .. })) {
+                // If this fails, the next run that blocks is counted.
+                let _ = blocking::count_if_lost(conn, &mut group).boxed().await;
+            }
+            outcome
         };
         starts::end(conn, &mut group, outcome).await;
         outcome

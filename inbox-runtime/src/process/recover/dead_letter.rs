@@ -15,6 +15,7 @@ use crate::db::{
 };
 use crate::log_limit::log_limited;
 use crate::observe::Event;
+use crate::process::blocking;
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
@@ -284,7 +285,8 @@ pub(super) async fn undecodable<Db: InboxDatabase>(
     store_under_claim(conn, session, &member.message, member.key(handler), letter).await
 }
 
-/// Dead-letters a message whose claim found no attempts left, because of crashes or because it waited for its hook.
+/// Dead-letters a message whose claim found no attempts left, because it crashed, blocked its thread or waited for its
+/// hook.
 pub(super) async fn exhausted<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
@@ -292,8 +294,11 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
     mut session: Session<Db>,
 ) -> Outcome {
     let failures = member.counted().attempts;
+    let last = statement(STORING, session.last_failure(member.key(handler))).await?;
     let text = match member.earlier().all().saturating_sub(failures) {
-        0 => statement(STORING, session.last_failure(member.key(handler))).await?,
+        0 => last,
+        // The run that lost the lease to this process may not have been counted yet, and then looks like a crash.
+        _ if blocking::is_cause(&last) => last,
         crashes => FailureText::new(format!(
             "{crashes} attempts ended because the process died (it crashed, aborted, ran out of memory or was \
              killed), and {failures} failed"

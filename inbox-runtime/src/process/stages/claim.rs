@@ -11,6 +11,7 @@ use super::skip::compare_duplicates;
 use super::starts::{self, Start};
 use crate::db::{AttemptCounts, InboxDatabase, Session};
 use crate::observe::FailPoint;
+use crate::process::blocking;
 use crate::process::connection::Connection;
 use crate::process::failure::{Abort, Blocked};
 use crate::process::group::{Group, Member};
@@ -40,7 +41,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     tracing::trace!("claimed");
     group.reach(conn.cx, FailPoint::AfterClaim);
     if group.is_single() {
-        if let Some(blocked) = blocked(group) {
+        if let Some(blocked) = blocked(group, &mut session).await? {
             return Err(Abort::Blocked(blocked, Box::new(session)));
         }
     } else if isolate_retried(group) {
@@ -124,12 +125,16 @@ async fn check_earlier_runs<Db: InboxDatabase>(
 }
 
 /// Returns the reason why a single message must not run. It is checked after the claim, so duplicates take precedence.
-fn blocked<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> Option<Blocked> {
+async fn blocked<Db: InboxDatabase>(
+    group: &mut Group<'_, Db>,
+    session: &mut Session<Db>,
+) -> Result<Option<Blocked>, Retry> {
     let (handler, member) = group.first();
-    let is_exhausted = handler.attempts.forbid_another(member.earlier());
-    member
+    let is_exhausted = handler.attempts.forbid_another(member.earlier())
+        || blocking::is_exhausted(handler, member, session).await?;
+    Ok(member
         .blocked()
-        .or(is_exhausted.then_some(Blocked::Exhausted))
+        .or(is_exhausted.then_some(Blocked::Exhausted)))
 }
 
 /// Makes messages that are blocked or have earlier attempts run alone. Returns `true` if there were any.
