@@ -6,6 +6,7 @@ mod cursor;
 mod local;
 mod outcome;
 mod resends;
+mod rests;
 mod round;
 mod schedule;
 mod send;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use inbox_core::adapter::PublishError;
 use inbox_core::outbox::AfterDeadLetter;
 
-use super::send::Attempt;
 use crate::backoff;
 use crate::context::Context;
 use crate::db::{FailureText, InboxDatabase, OutboxMessage, PublishOutcome};
@@ -15,6 +14,9 @@ use crate::settings::RelayPolicy;
 
 const FIRST_DELAY: Duration = Duration::from_millis(200);
 const MAX_DELAY: Duration = Duration::from_secs(10);
+
+/// A message and the publisher's result.
+pub(super) type Attempt = (OutboxMessage, Result<(), PublishError>);
 
 pub(super) fn outcome_of((message, result): &Attempt, policy: &RelayPolicy) -> PublishOutcome {
     let Err(error) = result else {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::send::Attempt;
+use super::outcome::Attempt;
 use crate::db::{FullPolls, OutboxMessage, ResendPosition};
 
 pub(super) struct Resends {

@@ -9,7 +9,7 @@ use inbox_core::__internal::ErrorClass;
 use super::local;
 use super::outcome::{outage, outcome_of, report};
 use super::schedule::linger;
-use super::send::{REST, SendReport};
+use super::send::SendReport;
 use super::task::Task;
 use crate::backoff;
 use crate::barrier::Records;
@@ -75,9 +75,6 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         // Only a poll moves the cursor.
         if round.is_full {
             self.schedule.poll_by(Instant::now());
-            if self.relay.sender.rest_failing(&sent.tried) {
-                self.schedule.record_due(Instant::now() + REST);
-            }
         }
         let has_more =
             round.is_full || sent.tried.len() + sent.local.len() + sent.postponed.len() < taken;
@@ -90,6 +87,9 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         &mut self,
         session: &mut Session<Db>,
     ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
+        self.relay.sender.rests.expire();
+        self.resends.skip(self.relay.sender.rests.closed());
+        let probed = self.relay.sender.to_probe();
         let (from, skipped) = (self.cursor.position, self.relay.sender.skipped());
         let pause = self.empty_scans.time_left();
         if self.has_due && !skipped.is_empty() && !pause.is_zero() {
@@ -108,7 +108,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let mut rows = session
             .outbox()
             .for_relay(self.relay.sender.has_publisher());
-        let reading = rows.take(from, with_due, &skipped, resends);
+        let reading = rows.take(from, with_due, &skipped, &probed, resends);
         let taken = with_timeout(STATEMENT_LIMIT, "reading the outbox", reading).await;
         // An error ends the sweep too, so that a scan that times out cannot stop the new messages.
         let read = taken.as_ref().map_or(&[][..], |(_, messages)| messages);
@@ -207,6 +207,13 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             .await?;
         self.resends.record_results(&sent.tried);
         self.keep(session);
+        let rests = &mut self.relay.sender.rests;
+        if round.is_full {
+            rests.rest_failing(&sent.tried);
+        }
+        for time in rests.take_due() {
+            self.schedule.record_due(time);
+        }
         let now = Instant::now();
         for (_, outcome) in outcomes {
             if let PublishOutcome::Retry { after, .. } | PublishOutcome::Postponed { after } =

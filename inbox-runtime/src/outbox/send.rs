@@ -17,6 +17,8 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::outcome::Attempt;
+use super::rests::Rests;
 use crate::db::OutboxMessage;
 use crate::observe::{Traces, record_error};
 use crate::task::spawn;
@@ -28,9 +30,6 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const SLOW_CALL: Duration = Duration::from_millis(250);
 const SLOW_FOR: Duration = Duration::from_secs(60);
 
-/// How long the retries of a failing destination pause after they have filled a round.
-pub(super) const REST: Duration = Duration::from_secs(1);
-
 /// A last-resort timeout. Publishers normally time out sooner, with a better error.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
@@ -39,9 +38,6 @@ const MAX_LATE_CALLS: usize = 64;
 
 /// How long other relays skip a message with a late call. This is also its delay after a crash.
 const LATE_CALL_LEASE: Duration = Duration::from_secs(10);
-
-/// A message and the publisher's result.
-pub(super) type Attempt = (OutboxMessage, Result<(), PublishError>);
 
 #[derive(Default)]
 pub(super) struct SendReport {
@@ -52,6 +48,15 @@ pub(super) struct SendReport {
     pub(super) local: Vec<OutboxMessage>,
 }
 
+impl SendReport {
+    /// Leaves a message to a later round. This moves a new one out of the way of those behind it. Any other stays due.
+    fn defer(&mut self, message: &OutboxMessage) {
+        if message.is_new() {
+            self.postponed.push((message.row, Duration::ZERO));
+        }
+    }
+}
+
 /// Dropping it aborts its calls, and their messages are sent again.
 pub(super) struct Sender {
     /// Without one, the messages for the broker are left to the relays of other processes.
@@ -60,9 +65,9 @@ pub(super) struct Sender {
     /// At most one for each destination.
     late: Vec<Call>,
     late_results: Vec<Attempt>,
-    /// The slow destinations and the resting ones, each with the time at which that ends.
+    /// The slow destinations, each with the time at which that ends.
     slow: HashMap<String, Instant>,
-    resting: HashMap<String, Instant>,
+    pub(super) rests: Rests,
     /// After a slow call with resent messages, resending pauses for as long as the call took. A busy key advances by
     /// only one message per call, so it would fall behind if every call were slow.
     resend_at: Instant,
@@ -85,7 +90,7 @@ impl Sender {
             late: Vec::new(),
             late_results: Vec::new(),
             slow: HashMap::new(),
-            resting: HashMap::new(),
+            rests: Rests::default(),
             resend_at: Instant::now(),
         }
     }
@@ -128,9 +133,7 @@ impl Sender {
                 } else if self.is_late(&first.destination) && !first.is_new() {
                     sent.postponed.push((first.row, ROUND_TIMEOUT));
                 } else if self.is_late(&first.destination) || !first.is_loaded || !may_start {
-                    // This moves a new message out of the way of those behind it. Any other one stays due.
-                    sent.postponed
-                        .extend(first.is_new().then_some((first.row, Duration::ZERO)));
+                    sent.defer(&first);
                 } else if calls
                     .iter()
                     .any(|call| call.destination == first.destination)
@@ -145,7 +148,13 @@ impl Sender {
                         .push(first);
                 }
             }
-            for (destination, messages) in batches {
+            for (destination, mut messages) in batches {
+                for held in self.rests.hold_back(&destination, &mut messages) {
+                    sent.defer(&held);
+                }
+                if messages.is_empty() {
+                    continue;
+                }
                 let Some(publisher) = self.publisher.clone() else {
                     break;
                 };
@@ -208,6 +217,7 @@ impl Sender {
 
     fn finish(&mut self, call: Call, returned: Result<Returned, JoinError>) -> Vec<Attempt> {
         let (tried, took) = returned.unwrap_or_default();
+        self.rests.record_call(&call.destination, &tried);
         if took > SLOW_CALL {
             if tried.iter().any(|(message, _)| message.is_resent()) {
                 self.resend_at = Instant::now() + took;
@@ -220,26 +230,17 @@ impl Sender {
         tried
     }
 
-    /// Makes the destinations rest that failed most of these attempts. Returns `true` if there are any.
-    pub(super) fn rest_failing(&mut self, tried: &[Attempt]) -> bool {
-        let mut balances = HashMap::<&str, i32>::new();
-        for (message, result) in tried {
-            *balances.entry(&message.destination).or_default() +=
-                if result.is_ok() { 1 } else { -1 };
-        }
-        balances.retain(|_, balance| *balance < 0);
-        let until = Instant::now() + REST;
-        self.resting
-            .extend(balances.keys().map(|name| ((*name).to_owned(), until)));
-        !balances.is_empty()
+    /// Returns the destinations whose due messages a round must not read, because they would crowd out the others.
+    pub(super) fn skipped(&self) -> Vec<String> {
+        let late = self.late.iter().map(|call| &call.destination);
+        late.chain(self.rests.skipped()).cloned().collect()
     }
 
-    /// Returns the destinations whose due messages a round must not read, because they would crowd out the others.
-    pub(super) fn skipped(&mut self) -> Vec<String> {
-        let now = Instant::now();
-        self.resting.retain(|_, until| *until > now);
-        let late = self.late.iter().map(|call| &call.destination);
-        late.chain(self.resting.keys()).cloned().collect()
+    /// Returns the skipped destinations for which a round reads one due message.
+    pub(super) fn to_probe(&self) -> Vec<String> {
+        let mut destinations = self.rests.to_probe();
+        destinations.retain(|name| !self.is_late(name));
+        destinations
     }
 
     /// Returns `true` if nothing can be sent until a late call returns.

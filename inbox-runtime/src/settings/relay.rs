@@ -18,6 +18,9 @@ use inbox_core::outbox::AfterDeadLetter;
 /// The delay between retries doubles from 200 milliseconds up to 10 seconds. Meanwhile, the relay keeps sending
 /// messages with other ordering keys.
 ///
+/// After a destination has rejected three different messages and confirmed none, each relay sends it at most one
+/// message per second, until one is confirmed. A message that was never tried goes first.
+///
 /// # Examples
 ///
 /// ```

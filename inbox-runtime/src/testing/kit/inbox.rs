@@ -238,7 +238,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         or_panic(session.begin(&cx.begin).await);
         let from = OutboxPosition::default();
         while let (round, mut messages) =
-            or_panic(session.outbox().take(from, true, &[], None).await)
+            or_panic(session.outbox().take(from, true, &[], &[], None).await)
             && !messages.is_empty()
         {
             let loaded = messages

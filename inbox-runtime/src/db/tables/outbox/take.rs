@@ -182,17 +182,19 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Reads the oldest pending messages and, if `with_due` is set, the scheduled and failed ones that are due. For
     /// each ordering key, it returns the next messages in order. Resent messages come last.
     ///
-    /// Due messages for the `skipped` destinations are not read. New ones are, because they must block their keys.
+    /// Due messages for the `skipped` destinations are not read, except one for each that is `probed`. New ones are
+    /// read, because they must block their keys.
     pub(crate) async fn take(
         &mut self,
         from: OutboxPosition,
         with_due: bool,
         skipped: &[String],
+        probed: &[String],
         resends: Option<&ResendPosition>,
     ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
         let mut round = Round::default();
         if with_due {
-            self.take_due(from.due, skipped, &mut round).await?;
+            self.take_due(from.due, skipped, probed, &mut round).await?;
         }
         self.take_pending(from.pending, &mut round).await?;
         if let Some(from) = resends {
@@ -204,7 +206,12 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     async fn take_pending(&mut self, from: i64, round: &mut Round) -> sqlx::Result<()> {
-        let select = Query::<Db>::new(fill(&Db::sql(self.statements).take_pending, "", self.scope));
+        let select = Query::<Db>::new(fill(
+            &Db::sql(self.statements).take_pending,
+            "",
+            self.scope,
+            ROWS,
+        ));
         let messages = self
             .read(select.integer(from), OutboxKind::New, round)
             .await?;
@@ -224,14 +231,19 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         &mut self,
         from: Position,
         skipped: &[String],
+        probed: &[String],
         round: &mut Round,
     ) -> sqlx::Result<()> {
         let sql = Db::sql(self.statements);
         let mut queued = BTreeSet::new();
         let except = format!("{} {}", self.scope, except(skipped));
-        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except));
+        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except, ROWS));
         let due = skipped.iter().map(String::as_str).fold(due, Query::text);
-        for message in self.read(due.uncached(), OutboxKind::Due, round).await? {
+        let mut due = self.read(due.uncached(), OutboxKind::Due, round).await?;
+        for destination in probed {
+            due.extend(self.read_probe(from, destination).await?);
+        }
+        for message in due {
             if message.is_queued {
                 queued.insert(message.row);
                 round.queues.extend(message.key);
@@ -258,6 +270,24 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         // These rows are due, but a transaction that committed late has put an earlier row in front of them.
         round.blocked.extend(queued);
         Ok(())
+    }
+
+    /// Reads a due message that was never tried, or else the one that has been due longest. A destination may reject
+    /// only certain messages, and a new one must not wait until each of those has had its turn.
+    async fn read_probe(
+        &mut self,
+        from: Position,
+        destination: &str,
+    ) -> sqlx::Result<Option<OutboxMessage>> {
+        let (select, since) = (&Db::sql(self.statements).take_due, from.since::<Db>());
+        for condition in ["AND attempts = 0", ""] {
+            let only = format!("AND is_local = 0 AND destination = $1 {condition}");
+            let first = Query::<Db>::new(fill(select, &since, &only, 1)).text(destination);
+            if let Some(row) = first.uncached().optional(self.conn).await? {
+                return OutboxMessage::read(&row, OutboxKind::Due).map(Some);
+            }
+        }
+        Ok(None)
     }
 
     async fn take_resent(&mut self, from: &ResendPosition, round: &mut Round) -> sqlx::Result<()> {
@@ -334,8 +364,8 @@ fn except(skipped: &[String]) -> String {
 }
 
 /// Fills in the placeholders of `take_pending` or `take_due`.
-fn fill(select: &Template, since: &str, except: &str) -> String {
-    let (small, limit) = (SMALL.to_string(), ROWS.to_string());
+fn fill(select: &Template, since: &str, except: &str, limit: usize) -> String {
+    let (small, limit) = (SMALL.to_string(), limit.to_string());
     select.fill(&[
         ("small", &small),
         ("limit", &limit),
