@@ -347,7 +347,11 @@ impl Action {
 
 /// Returns `true` if the reason of an open dead letter rules out a normal replay.
 pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
-    entry.reason.keeps_claim() || entry.reason == DeadLetterReason::Late
+    entry.reason.keeps_claim()
+        || matches!(
+            entry.reason,
+            DeadLetterReason::Late | DeadLetterReason::EscapedWrites
+        )
 }
 
 /// Returns a clause that names the other consumers that a pause stops, if there are any.

@@ -441,7 +441,7 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
         R::Blocked => {
             "Another dead letter has the same message id. Discard the wrong one and replay the other."
         }
-        R::HandlerCommitted => {
+        R::HandlerCommitted | R::EscapedWrites => {
             "The handler may have committed only some of its writes. Check the data, then force a replay or discard \
              the message."
         }

@@ -116,7 +116,7 @@ impl<Db: InboxDatabase> Recovery<Db> for Refusal {
         let text = &failure.text;
         let action = match action {
             // The client would conclude from a rejection that nothing was written.
-            Action::DeadLetter(_) if failure.has_escaped() => Action::CountAttempt {
+            Action::DeadLetter(DeadLetterReason::EscapedWrites) => Action::CountAttempt {
                 retry_after: None,
                 is_permanent: true,
             },

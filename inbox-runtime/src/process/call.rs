@@ -72,7 +72,7 @@ pub(super) fn interpret<Db: InboxDatabase>(
         })
     };
     Err(match ended {
-        Ok(_) | Err(Interrupted::Panicked(_))
+        Ok(_) | Err(Interrupted::Panicked(_) | Interrupted::TimedOut)
             if cx.settings.behind_pooler && session.was_ended_by_driver() =>
         {
             Unhandled::Failed(Failure::escaped(

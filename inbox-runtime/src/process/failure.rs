@@ -98,6 +98,8 @@ pub(super) enum Class {
     Permanent,
     Undecodable,
     Rejected,
+    /// The code may have taken effect, so it must not run again.
+    Escaped,
     Postponed(Duration),
 }
 
@@ -111,7 +113,8 @@ pub(super) fn classify(kind: FailureKind, cause: Option<ErrorClass>) -> Class {
         (Some(ErrorClass::Schema), _) => Class::Infrastructure(Fault::Schema),
         (_, FailureKind::Infrastructure) => Class::Infrastructure(Fault::OwnStatement),
         (_, FailureKind::Configuration) => Class::Infrastructure(Fault::Configuration),
-        (_, FailureKind::Rejected | FailureKind::Escaped) => Class::Rejected,
+        (_, FailureKind::Rejected) => Class::Rejected,
+        (_, FailureKind::Escaped) => Class::Escaped,
         (_, FailureKind::Undecodable) => Class::Undecodable,
         (_, FailureKind::Postponed(delay)) => Class::Postponed(delay.min(HandlerError::MAX_DELAY)),
         (_, FailureKind::Handler(Some(delay))) => {
@@ -151,7 +154,7 @@ impl Failure {
     }
 
     /// Returns `true` if some of the handler's writes may have been committed.
-    pub(crate) fn has_escaped(&self) -> bool {
+    pub(super) fn has_escaped(&self) -> bool {
         self.kind == FailureKind::Escaped
     }
 
@@ -174,7 +177,7 @@ impl Failure {
 
 #[cfg(test)]
 mod tests {
-    use Class::{Infrastructure, Permanent, Postponed, Rejected, Retryable, Undecodable};
+    use Class::{Escaped, Infrastructure, Permanent, Postponed, Rejected, Retryable, Undecodable};
     use ErrorClass::{Connection, InboxTable, Other, Outage, Schema, Statement, Transient};
     use FailureKind as Kind;
 
@@ -192,7 +195,7 @@ mod tests {
             (Kind::Handler(Some(Duration::MAX)), None,            Retryable(Some(max))),
             (Kind::Bug,                          None,            Permanent),
             (Kind::Rejected,                     Some(Statement), Rejected),
-            (Kind::Escaped,                      None,            Rejected),
+            (Kind::Escaped,                      None,            Escaped),
             (Kind::Undecodable,                  None,            Undecodable),
             (Kind::Postponed(Duration::MAX),     Some(Statement), Postponed(max)),
             (Kind::Configuration,                None,            Infrastructure(Fault::Configuration)),

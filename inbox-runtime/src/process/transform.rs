@@ -37,7 +37,7 @@ impl From<Failure> for TransformError {
         let why = failure.text.as_str().to_owned();
         match classify(failure.kind, failure.cause) {
             Class::Rejected => Self::Never(format!("the transform rejected the message: {why}")),
-            Class::Permanent | Class::Undecodable => Self::Bug(why),
+            Class::Permanent | Class::Undecodable | Class::Escaped => Self::Bug(why),
             Class::Infrastructure(_) | Class::Retryable(None) => Self::not_now(why),
             Class::Retryable(Some(delay)) | Class::Postponed(delay) => Self::NotNow {
                 why,

@@ -376,6 +376,11 @@ async fn risk_of_repeating<Db: InboxDatabase>(
             "it arrived after the retention, so a copy may have been processed and forgotten",
         ));
     }
+    if entry.reason == DeadLetterReason::EscapedWrites {
+        return Ok(Some(
+            "its handler wrote outside the transaction, so some or all of its writes may already exist",
+        ));
+    }
     if ClaimKey::of_dead_letter(entry).is_some() {
         return Ok(was_done.then_some("a stored message with the same id was processed"));
     }

@@ -18,6 +18,7 @@ use crate::db::InboxDatabase;
 /// | `blocked` | Another dead letter has the same id. | Discard the wrong one and replay the other. |
 /// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
 /// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
+/// | `escaped_writes` | The handler wrote after its transaction had ended. | The same. |
 /// | `collision` | Another payload was processed with this id. | Fix the producer, then force a replay or discard. |
 /// | `canceled` | An operator dead-lettered a waiting message. | Replay or discard. |
 ///

@@ -213,7 +213,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// Returns [`AdminError::NeedsForce`] if the replay could apply the message twice:
     ///
-    /// - The reason is `handler_committed` or `collision`.
+    /// - The reason is `handler_committed`, `escaped_writes` or `collision`.
     /// - The dead letter was already replayed, or a stored copy was processed, and no claim is found.
     /// - The dead letter has no consumer or no valid id, so the purge could not keep the claim of a processed copy, and
     ///   claims may have expired since it failed.

@@ -38,7 +38,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
     match in_doubt::resolve(conn, group, session).await? {
         FoundClaim::Ours => Ok(in_doubt::report_committed(conn, group, &failure.text).await),
         _ if !group.is_single() && failure.has_escaped() => {
-            Ok(reject_all(conn, group, &failure.text).await)
+            Ok(dead_letter_all(conn, group, &failure.text).await)
         }
         _ if !group.is_single() => Err(split(group, failure)),
         // A copy was processed meanwhile, so the next claim finds a duplicate. A rerun sees the earlier run's claim.
@@ -52,12 +52,12 @@ pub(super) async fn failed<Db: InboxDatabase>(
 }
 
 /// Dead-letters every claimed message of a group, because any of them may have had an effect.
-async fn reject_all<Db: InboxDatabase>(
+async fn dead_letter_all<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     failure: &FailureText,
 ) -> Finished {
-    let reason = DeadLetterReason::Rejected;
+    let reason = DeadLetterReason::EscapedWrites;
     for member in &mut group.members {
         let outcome = match member.won() {
             Some(_) => dead_letter::failed(conn, group.handler, member, reason, failure).await,

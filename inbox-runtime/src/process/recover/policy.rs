@@ -61,6 +61,7 @@ pub(super) fn decide(facts: Facts) -> Action {
             _ => Action::Postpone(fault),
         },
         Class::Rejected => Action::DeadLetter(DeadLetterReason::Rejected),
+        Class::Escaped => Action::DeadLetter(DeadLetterReason::EscapedWrites),
         Class::Postponed(delay) => Action::Wait(delay.max(MIN_REQUESTED_DELAY)),
         Class::Undecodable => Action::DeadLetter(DeadLetterReason::Undecodable),
         Class::Retryable(retry_after) => count(retry_after, false),
@@ -73,7 +74,7 @@ mod tests {
     use Action::{DeadLetter, Postpone, Retry, Wait};
     use ErrorClass::{Connection, InboxTable, Other, Outage, Schema, Statement, Transient};
     use FailureKind::{
-        Bug, Configuration, Handler, Infrastructure, Postponed, Rejected, Undecodable,
+        Bug, Configuration, Escaped, Handler, Infrastructure, Postponed, Rejected, Undecodable,
     };
     use inbox_core::HandlerError;
 
@@ -94,6 +95,7 @@ mod tests {
             (first(Handler(minute), Some(Statement)),   count(minute, false)),
             (first(Handler(Some(Duration::MAX)), None), count(Some(HandlerError::MAX_DELAY), false)),
             (first(Rejected, Some(Statement)),          DeadLetter(DeadLetterReason::Rejected)),
+            (first(Escaped, None),                      DeadLetter(DeadLetterReason::EscapedWrites)),
             (first(Undecodable, None),                  DeadLetter(DeadLetterReason::Undecodable)),
             (first(Postponed(Duration::ZERO), None),    Wait(MIN_REQUESTED_DELAY)),
 

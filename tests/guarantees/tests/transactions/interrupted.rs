@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, on_each_database, order,
 };
+use inbox_runtime::admin::Filter;
 use inbox_runtime::{
     Batch, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, inbox_handler,
 };
@@ -140,7 +141,7 @@ async fn exhaust(conn: &mut PgConnection) {
     }
 }
 
-#[inbox_handler(consumer = "billing")]
+#[inbox_handler(consumer = "billing", timeout = "5s")]
 async fn persist(
     _order: OrderPlaced,
     tx: &mut Tx<Postgres>,
@@ -151,11 +152,12 @@ async fn persist(
     match id.as_str() {
         "ok" => Ok(()),
         "error" => Err(HandlerError::new("too late")),
+        "timeout" => std::future::pending().await,
         _ => panic!("too late"),
     }
 }
 
-#[inbox_handler(consumer = "billing", batch(max = 3, linger = "5s"))]
+#[inbox_handler(consumer = "billing", batch(max = 4, linger = "5s"))]
 async fn persist_all(
     orders: Batch<OrderPlaced>,
     tx: &mut Tx<Postgres>,
@@ -168,18 +170,27 @@ async fn persist_all(
 }
 
 #[tokio::test]
-async fn a_message_whose_writes_may_have_escaped_behind_a_pooler_is_not_retried() {
-    for handler in [persist::handler(), persist_all::handler()] {
-        let (sandbox, ids) = (Postgres::fresh(10).await, ["error", "ok", "panic"]);
+async fn a_message_whose_writes_may_have_escaped_behind_a_pooler_runs_again_only_by_force() {
+    for handler in [persist_all::handler(), persist::handler()] {
+        let sandbox = Postgres::fresh(10).await;
+        let ids = ["error", "ok", "panic", "timeout"];
         ids.iter().for_each(|id| sandbox.publish(order(id)));
-        let inbox = behind_pooler(&sandbox).register(handler);
-        let running = inbox.fast_retries().start().await;
+        let inbox = behind_pooler(&sandbox).register(handler.max_attempts(2));
+        let running = inbox.fast_retries().fast_polls().start().await;
         sandbox.until_acked().await;
+        let letters = sandbox.admin().await.dead_letters();
+        let all = Filter::new().all_consumers();
+        letters.replay_all(&all, "ada", drop).await.unwrap();
+        sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         let mut ledger = sandbox.ledger().await;
         ledger.sort();
         assert_eq!(ledger, ids);
-        assert_eq!(sandbox.dead_letters().await, ["rejected"; 3]);
+        assert_eq!(sandbox.dead_letters().await, ["escaped_writes"; 4]);
+
+        let first = sandbox.number("SELECT min(id) FROM inbox_dead_letters");
+        letters.force_replay(first.await, "ada").await.unwrap();
+        assert_eq!(sandbox.count("inbox_messages").await, 1);
     }
 }
 

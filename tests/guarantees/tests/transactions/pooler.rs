@@ -414,7 +414,7 @@ async fn the_option_works_on_a_direct_connection_and_a_write_after_rollback_is_n
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;
     assert_eq!(sandbox.ledger_total().await, 2);
-    assert_eq!(sandbox.dead_letters().await, ["rejected"]);
+    assert_eq!(sandbox.dead_letters().await, ["escaped_writes"]);
 }
 
 #[inbox_handler(consumer = "billing")]

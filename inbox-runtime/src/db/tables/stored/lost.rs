@@ -8,7 +8,9 @@ use crate::db::database::Storing;
 use crate::db::driver::dialect::time_literal;
 use crate::db::driver::query::Query;
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
-use crate::db::values::dead_letter::DeadLetterReason::{Collision, HandlerCommitted, Late};
+use crate::db::values::dead_letter::DeadLetterReason::{
+    Collision, EscapedWrites, HandlerCommitted, Late,
+};
 use crate::db::values::periods::Periods;
 use crate::db::values::status::IS_OPEN;
 use crate::db::values::status::MessageStatus::Processing;
@@ -37,7 +39,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         );
         let update = Query::<Db>::new(format!(
             "UPDATE {} SET reason = '{Late}' WHERE {is_affected} AND {IS_OPEN_LETTER} \
-             AND reason NOT IN ('{Late}', '{Collision}', '{HandlerCommitted}')",
+             AND reason NOT IN ('{Late}', '{Collision}', '{HandlerCommitted}', '{EscapedWrites}')",
             Db::table_names(self.statements).dead_letters,
         ));
         update.id(consumer).uncached().execute(self.conn).await?;

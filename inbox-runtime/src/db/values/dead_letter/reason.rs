@@ -31,6 +31,9 @@ pub enum DeadLetterReason {
     /// The handler committed the inbox's transaction itself. The claim is kept, and an operator must check whether the
     /// handler's changes are complete.
     HandlerCommitted,
+    /// The transaction ended while the handler ran behind a [transaction pooler](crate::guide::databases#postgresql),
+    /// so its later writes may have been committed without a claim. Only a forced replay runs the message.
+    EscapedWrites,
     /// The consumer has an open or discarded dead letter with the same id and a different payload.
     Blocked,
     /// A message with the same id and a different payload was already processed. Its claim is kept.
@@ -61,6 +64,7 @@ impl DeadLetterReason {
         Self::AttemptsExhausted,
         Self::Rejected,
         Self::HandlerCommitted,
+        Self::EscapedWrites,
         Self::Blocked,
         Self::Collision,
         Self::NoOrderingKey,
@@ -81,6 +85,7 @@ impl DeadLetterReason {
             Self::AttemptsExhausted => "attempts_exhausted",
             Self::Rejected => "rejected",
             Self::HandlerCommitted => "handler_committed",
+            Self::EscapedWrites => "escaped_writes",
             Self::Blocked => "blocked",
             Self::Collision => "collision",
             Self::NoOrderingKey => "no_ordering_key",
