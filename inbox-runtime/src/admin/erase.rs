@@ -43,8 +43,11 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::Unfinished`], and erases nothing, if a selected message or one that it published is
-    /// waiting, running, unsent or an open dead letter. If a message arrives or is replayed during the call, the call
-    /// may stop partway with that error or [`AdminError::Busy`]. It is safe to repeat.
+    /// waiting, running, unsent or an open dead letter. A message that has begun a [step](crate::Steps) is also
+    /// unfinished until it is processed or dead-lettered, or has had no attempt for a day.
+    ///
+    /// If a message arrives or is replayed during the call, the call may stop partway with that error or
+    /// [`AdminError::Busy`]. It is safe to repeat.
     ///
     /// Also returns an error if the filter is incomplete or has an unsupported condition, or if a statement fails.
     ///

@@ -63,7 +63,8 @@ pub enum AdminError {
     /// Payloads cannot be erased, because they are still needed.
     #[error(
         "unfinished messages cannot be erased; let them finish, or dead-letter the waiting messages and discard the \
-         dead letters and unsent messages"
+         dead letters and unsent messages; a message that shows only steps may still be retried, until a day after its \
+         last attempt"
     )]
     Unfinished {
         /// The unfinished rows, up to 50 of each kind.

@@ -261,6 +261,18 @@ on_each_database_tiered!(
             ]
         );
         assert_eq!(leaks(&incident, "acme").await.len(), 5);
+        // The producer may send the forgotten message again, so its step is unfinished for a day.
+        let refused = asked(url, "erase --all-consumers --tenant acme --yes", 1).await;
+        assert_eq!(
+            summary(&refused["unfinished"]),
+            ["acme/cards/step_completed/charge"]
+        );
+        let two_days_ago = Db::in_seconds(-2 * 86_400);
+        Db::run(
+            pool,
+            &format!("UPDATE inbox_steps SET written_at = {two_days_ago}"),
+        )
+        .await;
         inbox(url, "erase --all-consumers --tenant acme --yes", 0).await;
         assert_eq!(leaks(&incident, "acme").await, [""; 0]);
         assert_eq!(

@@ -1,12 +1,12 @@
 //! Collects the rows of a message from all tables. Claims are read separately, because they may be on other nodes.
 
 use std::collections::BTreeSet;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::__internal::StoredId;
 
-use crate::db::driver::dialect::Dialect;
-use crate::db::driver::query::{Row, run};
+use crate::db::driver::dialect::{Dialect, list};
+use crate::db::driver::query::{Query, Row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::tables::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants, with_local_messages};
@@ -17,6 +17,13 @@ use crate::db::values::status::OutboxStatus::Sent;
 use crate::db::values::status::{IS_OVER, IS_WAITING, MessageStatus};
 use crate::db::values::tenant::without_tenant;
 use crate::db::values::waiting_state::WaitingState;
+
+/// A message that has begun a step counts as abandoned after this long without another step or attempt. Otherwise, the
+/// data of a request that its client never repeats could not be erased.
+const ABANDONED_AFTER: Duration = Duration::from_hours(24);
+
+/// The number of messages whose claims one query looks for.
+const CLAIMS_PER_QUERY: usize = 1000;
 
 /// One fact about a message, such as its claim, a dead letter, a step, or a message that it published.
 ///
@@ -170,7 +177,8 @@ impl<'c, Db: Dialect> Search<'c, Db> {
 
     /// Reads the tables in the order in which a message passes through them, so that it is found while it moves on.
     pub(crate) async fn all(mut self) -> sqlx::Result<Vec<MessageRecord>> {
-        self.attempts_and_steps().await?;
+        self.attempts().await?;
+        self.steps("TRUE").await?;
         self.messages(&format!("status <> {Dead}")).await?;
         self.dead_letters("TRUE").await?;
         if Db::HAS_PARTITIONS {
@@ -183,27 +191,83 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         Ok(self.records)
     }
 
-    /// Returns the rows that still need their payload.
+    /// Returns the rows that still need their payload or their result.
     pub(crate) async fn unfinished(mut self) -> sqlx::Result<Vec<MessageRecord>> {
+        let begun = self.begun_elsewhere().await?;
+        let shown = begun
+            .iter()
+            .take(self.filter.page_size() as usize)
+            .map(|(id, consumer)| {
+                let [id, consumer] = [id, consumer].map(|it| Db::text_literal(it));
+                format!("message_id = {id} AND consumer_name = {consumer}")
+            });
+        if !begun.is_empty() {
+            self.steps(&format!("({})", Vec::from_iter(shown).join(" OR ")))
+                .await?;
+        }
         self.messages(&format!("NOT ({IS_OVER})")).await?;
         self.dead_letters(IS_OPEN_LETTER).await?;
         self.outbox(&format!("status <> {Sent}")).await?;
         Ok(self.records)
     }
 
-    async fn attempts_and_steps(&mut self) -> sqlx::Result<()> {
+    /// Returns the id and consumer of each message that has begun a step, and is running or waits for its retry outside
+    /// the database: at a broker, or with a caller of `process`. Its next attempt needs the step's result.
+    async fn begun_elsewhere(&mut self) -> sqlx::Result<BTreeSet<(String, String)>> {
+        let tables = self.tables;
+        let since = Db::now_plus(&format!("(-{})", ABANDONED_AFTER.as_micros()));
+        let [attempts, letters, messages] = [&tables.attempts, &tables.dead_letters, &tables.messages].map(|table| {
+            format!(
+                "SELECT 1 FROM {table} AS other \
+                 WHERE other.message_id = begun.message_id AND other.consumer_name = begun.consumer_name"
+            )
+        });
+        let recent = self.filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
+            format!(
+                "SELECT message_id, consumer_name FROM {} AS begun WHERE TRUE{matches} \
+                 AND (begun.written_at > {since} OR EXISTS ({attempts} AND other.last_failed_at > {since})) \
+                 AND NOT EXISTS ({letters}) AND NOT EXISTS ({messages})",
+                tables.steps
+            )
+        });
+        let key_of = |row: &Row<Db>| Ok::<_, sqlx::Error>((row.text(0)?, row.text(1)?));
+        let rows = recent.all(self.conn).await?;
+        let mut begun: BTreeSet<_> = rows.iter().map(key_of).collect::<Result<_, _>>()?;
+        let mut claims = vec![&tables.processed];
+        claims.extend(Db::HAS_PARTITIONS.then_some(&tables.partitioned));
+        for table in claims {
+            let ids = Vec::from_iter(begun.iter().map(|(id, _)| id.clone()));
+            for ids in ids.chunks(CLAIMS_PER_QUERY) {
+                let select = Query::<Db>::new(format!(
+                    "SELECT message_id, consumer_name FROM {table} WHERE message_id IN ({})",
+                    list(1..=ids.len(), |n| format!("${n}"))
+                ));
+                let select = ids.iter().map(String::as_str).fold(select, Query::id);
+                for row in select.uncached().all(self.conn).await? {
+                    begun.remove(&key_of(&row)?);
+                }
+            }
+        }
+        Ok(begun)
+    }
+
+    async fn attempts(&mut self) -> sqlx::Result<()> {
         let attempts = Select {
             condition: "attempts + starts > 0",
             failure: "last_failure",
             ..Select::new::<Db>(&self.tables.attempts, "'attempted'", "last_failed_at")
         };
+        self.add(attempts).await
+    }
+
+    async fn steps(&mut self, condition: &str) -> sqlx::Result<()> {
         let kind = "CASE WHEN result IS NULL THEN 'started' ELSE 'completed' END";
         let steps = Select {
+            condition,
             detail: "step",
             has_content: "length(result) > 0",
             ..Select::new::<Db>(&self.tables.steps, kind, "written_at")
         };
-        self.add(attempts).await?;
         self.add(steps).await
     }
 

@@ -17,7 +17,7 @@ use crate::db::driver::dialect::{Dialect, as_micros, by_index, list, time_litera
 use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::consumers::ConsumerRows;
-use crate::db::tables::erase::{Erasable, ErasableRow};
+use crate::db::tables::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
 use crate::db::tables::reports::Report;
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::values::status::MessageStatus::Done;
@@ -429,26 +429,30 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
     // A dead letter without a consumer is closed while its replay waits to be identified.
     // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
-        "AND (letter.replayed_at IS NULL AND letter.discarded_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
+        "letter.replayed_at IS NULL AND letter.discarded_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
              SELECT count(*) FROM {messages} AS queued \
-             WHERE {IS_REPLAY_OF_LETTER})))",
+             WHERE {IS_REPLAY_OF_LETTER}))",
         messages = tables.messages,
     );
     let is_not_done = &*format!("AND waiting.status <> {Done}");
     let (is_open, is_unfinished) = match rows {
         PurgeTarget::Sent | PurgeTarget::Replayed => return "FALSE".to_owned(),
-        // An operator can also replay a closed dead letter or a done message, which must not repeat an external call.
-        PurgeTarget::Steps => ("", ""),
+        // An operator can also run a done message or a replayed dead letter again, which must not repeat an external
+        // call. The row of that dead letter stays forever, so it counts only until it has lost its payload.
+        PurgeTarget::Steps => (
+            &*format!("{is_open_or_queued} OR letter.discarded_at IS NULL AND {HAS_PAYLOAD}"),
+            "",
+        ),
         PurgeTarget::Claims | PurgeTarget::Discarded => (is_open_or_queued.as_str(), is_not_done),
         _ => (
-            "AND letter.replayed_at IS NULL AND letter.discarded_at IS NULL",
+            "letter.replayed_at IS NULL AND letter.discarded_at IS NULL",
             is_not_done,
         ),
     };
     // No row has an empty consumer. With `=` in place of that list, PostgreSQL 18 reads all messages to hash them.
     format!(
         "(EXISTS (SELECT 1 FROM {dead_letters} AS letter \
-             WHERE letter.message_id = old.message_id {is_open} \
+             WHERE letter.message_id = old.message_id AND ({is_open}) \
              AND COALESCE(letter.consumer_name, old.consumer_name) = old.consumer_name) \
          OR EXISTS (SELECT 1 FROM {messages} AS waiting \
              WHERE waiting.message_id = old.message_id {is_unfinished} \

@@ -348,7 +348,8 @@ on_each_database_tiered!(
         producer
             .sandbox
             .run(&format!(
-                "UPDATE inbox_dead_letters SET replayed_at = {long_ago}"
+                "UPDATE inbox_dead_letters SET replayed_at = {}",
+                Db::in_seconds(-60)
             ))
             .await;
         producer
