@@ -22,7 +22,9 @@ pub use crate::message::{
     broker_side_identifier, broker_side_time, inventory, limit_decompression, read_document,
     restore_unsigned, stored_id, take_unsigned, unusable_at, write_document,
 };
-pub use crate::outgoing::{Cause, Published, RunningCall, Target, default_created_at};
+pub use crate::outgoing::{
+    Cause, Published, RunningCall, Target, check_without_tenant, default_created_at,
+};
 pub use crate::publish::{MAX_DESTINATION_BYTES, application_writes};
 pub use crate::tx::WorkerTx;
 

@@ -14,7 +14,9 @@ use crate::database::Database;
 use crate::database::errors::{ErrorClass, inbox_table_error};
 use crate::database::outbox::{OutboxRow, channel, storable_key};
 use crate::derived::Origin;
-use crate::message::{ConsumerName, Envelope, Headers, MAX_ID_BYTES, MessageId, Tenant, stored_id};
+use crate::message::{
+    ConsumerName, Envelope, Headers, InvalidTenant, MAX_ID_BYTES, MessageId, Tenant, stored_id,
+};
 use crate::tables::{TableKind, Tables};
 
 /// The header that holds the id of the message whose handler published this one.
@@ -28,6 +30,25 @@ pub const CREATED_AT: &str = "created-at";
 
 /// The header that holds the tenant of a published message, unless the inbox reads tenants from a header of its own.
 pub const TENANT_ID: &str = "tenant-id";
+
+/// Checks a local message that has no tenant, for a subscriber that reads the tenants of other messages in `header`.
+///
+/// # Errors
+///
+/// Returns an error if the message has that header. Its publisher then meant it to have a tenant, and without one, the
+/// `invoice-1` of a second tenant would be dropped as a copy.
+pub fn check_without_tenant(
+    envelope: &Envelope,
+    header: Option<&str>,
+) -> Result<(), InvalidTenant> {
+    match header.filter(|name| envelope.headers.get(name).is_some()) {
+        Some(name) => Err(InvalidTenant(format!(
+            "the local message has the header {name:?}, but was published without a tenant; publish it again with \
+             `.tenant(..)`, and discard this one"
+        ))),
+        None => Ok(()),
+    }
+}
 
 /// The headers of W3C Trace Context.
 const TRACE: [&str; 2] = ["traceparent", "tracestate"];

@@ -297,10 +297,13 @@ impl<Db: InboxDatabase> Inbox<Db> {
         }
         tasks.push(spawn(Arc::clone(&cx.barrier).watch(cx.stop.clone())));
         let handlers_ended = CancellationToken::new();
-        tasks.extend(
-            self.relay
-                .map(|relay| spawn(relay.run(Arc::clone(dispatcher), handlers_ended.clone()))),
-        );
+        tasks.extend(self.relay.map(|relay| {
+            spawn(relay.run(
+                Arc::clone(dispatcher),
+                self.handlers.clone(),
+                handlers_ended.clone(),
+            ))
+        }));
         tasks.push(spawn(self.records.run(Arc::clone(cx))));
         tasks.push(spawn(nodes::watch(Arc::clone(cx))));
         tasks.extend(self.purge.map(|purge| spawn(purge.run())));

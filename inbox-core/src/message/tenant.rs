@@ -82,4 +82,4 @@ impl AsRef<str> for Tenant {
 /// The error returned when a tenant is missing or invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct InvalidTenant(pub(super) String);
+pub struct InvalidTenant(pub(crate) String);

@@ -18,7 +18,7 @@ use crate::dispatch::{Backlog, Breakers, Dispatcher, DueRows, Job, LaneBacklog, 
 use crate::inbox::Inbox;
 use crate::maintenance::Purge;
 use crate::observe::{
-    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, Monitor, RelayTracker, SourceMeters,
+    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, Monitor, SourceMeters,
     SourceTracker, Subject, Workers,
 };
 use crate::outbox::Relay;
@@ -104,14 +104,14 @@ pub(super) fn assemble<Db: InboxDatabase>(
     }
     let stop = CancellationToken::new();
     let publisher = config.publishers.pop();
-    let relay = has_relay.then(|| Relay::new(publisher, &config.tables, config.traces.clone()));
-    let relay_tracker = relay.as_ref().map(|relay| Arc::clone(&relay.watch));
+    let relay =
+        has_relay.then(|| Relay::new(publisher, &config.tables, config.traces.clone(), &alerts));
     let (session_config, abort) = (Arc::new(session_config), CancellationToken::new());
     let monitor = monitor(
         &handlers,
         &routes,
         &receivers,
-        relay_tracker,
+        relay.as_ref(),
         alerts.clone(),
         stop.clone(),
     );
@@ -219,6 +219,7 @@ fn route<Db: InboxDatabase>(
         id_places: source.id_places(),
         id_scope: source.scope(name).map(str::to_owned),
         tenant: config.tenant_of(source).cloned(),
+        tenant_header: config.tenant_header(),
         recipients: recipients.iter().map(|spec| spec.consumer).collect(),
         subscribers,
         ignored: Arc::new(config.ignored.clone()),
@@ -359,7 +360,7 @@ fn monitor<Db: InboxDatabase>(
     handlers: &[Arc<Registered<Db>>],
     routes: &[Route<Db>],
     receivers: &[BrokerReceiver<Db>],
-    relay: Option<Arc<RelayTracker>>,
+    relay: Option<&Relay>,
     alerts: Alerts,
     stop: CancellationToken,
 ) -> Monitor {
@@ -368,15 +369,16 @@ fn monitor<Db: InboxDatabase>(
         .map(|handler| (handler.consumer.to_string(), Arc::clone(&handler.counters)));
     let unrouted = routes
         .iter()
-        .map(|route| (route.source.clone(), Arc::clone(&route.unrouted)));
+        .map(|route| &route.unrouted)
+        .chain(relay.map(|relay| &relay.unrouted));
     let sources = receivers
         .iter()
         .map(|receiver| (receiver.route.source.clone(), Arc::clone(&receiver.tracker)));
     Monitor::new(
         consumers.collect(),
-        unrouted.collect(),
+        unrouted.cloned().collect(),
         sources.collect(),
-        relay,
+        relay.map(|relay| Arc::clone(&relay.watch)),
         alerts,
         stop,
     )

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use inbox_core::__internal::HandlerSpec;
 
 use super::values::{Config, identifies_for};
-use crate::db::{Destinations, InboxDatabase};
+use crate::db::{Destinations, InboxDatabase, LocalOptions};
 use crate::process::listens_to;
 use crate::settings::{IdRule, RoutingEntry, Subscription};
 
@@ -23,10 +23,15 @@ impl<Db: InboxDatabase> Config<Db> {
             for spec in self.specs().filter(|spec| listens_to(spec, name)) {
                 let subscribers = all.entry(name.to_owned()).or_default();
                 let own = subscribers.entry(spec.consumer.to_owned()).or_default();
-                own.add_types(spec.on, spec.order_by.is_some());
+                let options = LocalOptions {
+                    is_ordered: spec.order_by.is_some(),
+                    needs_key: spec.order_by.is_some() && spec.is_stored(),
+                    dead_letters_collisions: self.settings.dead_letter_collisions,
+                    tenant_header: self.tenant_header(),
+                };
+                own.add_types(spec.on, &options);
                 own.ignored.clone_from(&self.ignored);
                 own.has_created_at = spec.created_at.is_some();
-                own.dead_letters_collisions = self.settings.dead_letter_collisions;
             }
         }
         all

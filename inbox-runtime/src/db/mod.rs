@@ -109,7 +109,7 @@ pub use values::dead_letter::{
     StoredDeadLetter, UnknownReason,
 };
 pub use values::failure_text::FailureText;
-pub(crate) use values::local::{Destinations, LocalSubscription, Subscribers};
+pub(crate) use values::local::{Destinations, LocalOptions, LocalSubscription, Subscribers};
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};

@@ -67,7 +67,7 @@ struct State {
     /// One entry per handler, with the name of its consumer.
     consumers: Named<Counters>,
     /// One entry per source, for messages that match no handler.
-    unrouted: Named<Counters>,
+    unrouted: Vec<Arc<Counters>>,
     database: ConditionTracker,
     sources: Named<SourceTracker>,
     relay: Option<Arc<RelayTracker>>,
@@ -80,7 +80,7 @@ struct State {
 impl Monitor {
     pub(crate) fn new(
         consumers: Named<Counters>,
-        unrouted: Named<Counters>,
+        unrouted: Vec<Arc<Counters>>,
         sources: Named<SourceTracker>,
         relay: Option<Arc<RelayTracker>>,
         alerts: Alerts,
@@ -114,8 +114,8 @@ impl Monitor {
     /// A message with several consumers counts once for each.
     #[must_use]
     pub fn total(&self) -> Counts {
-        let all = self.0.consumers.iter().chain(&self.0.unrouted);
-        Counts::sum(all.map(|(_, counters)| &**counters))
+        let handlers = self.0.consumers.iter().map(|(_, counters)| counters);
+        Counts::sum(handlers.chain(&self.0.unrouted).map(Arc::as_ref))
     }
 
     /// Returns the state of the relay and the outbox, or `None` if this inbox has no relay.
@@ -141,7 +141,7 @@ impl Monitor {
 
     /// Returns the counts per consumer. Messages that match no handler have an empty name.
     pub(crate) fn by_consumer(&self) -> impl Iterator<Item = (String, Counts)> {
-        let unrouted = Counts::sum(self.0.unrouted.iter().map(|(_, counters)| &**counters));
+        let unrouted = Counts::sum(self.0.unrouted.iter().map(Arc::as_ref));
         let consumers =
             BTreeSet::from_iter(self.0.consumers.iter().map(|(name, _)| name.clone())).into_iter();
         let consumers =
@@ -295,7 +295,7 @@ mod tests {
         let handler = || counted("billing", &[Event::Processed, Event::Failure]);
         let monitor = Monitor::new(
             vec![handler(), handler()],
-            vec![counted("orders", &[Event::DeadLetter])],
+            vec![counted("orders", &[Event::DeadLetter]).1],
             Vec::new(),
             None,
             Alerts::default(),

@@ -5,9 +5,10 @@
 //! - The new rows commit with the deletion of the outbox's row, so a crash leaves exactly one of them.
 
 use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use inbox_core::__internal::{ErrorClass, stored_id};
+use inbox_core::__internal::{ErrorClass, StoredId, check_without_tenant, stored_id};
 use inbox_core::extract::Tenant;
 use inbox_core::outbox::{AfterDeadLetter, CREATED_AT};
 use inbox_core::{BoxError, MessageId, Place};
@@ -17,14 +18,56 @@ use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::context::Context;
 use crate::db::{
     ClaimKey, Content, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, InboxDatabase,
-    LocalSubscription, NewMessage, OutboxMessage, Position, PublishOutcome, Recipients, Session,
-    StoreOutcome, StoredKey, Subscribers, WaitingMessage,
+    LocalOptions, NewMessage, OutboxMessage, Position, PublishOutcome, Recipients, Session,
+    StoreOutcome, StoredKey, Subscribers, UNKNOWN_TENANT, WaitingMessage,
 };
 use crate::log_limit::log_limited;
-use crate::process::{BLOCKED, COLLISION, LATE, log_collision, log_dead_letter};
+use crate::observe::{Counters, Event};
+use crate::process::{
+    BLOCKED, COLLISION, Invalid, LATE, Registered, listens_to, log_collision, log_dead_letter,
+    takes_type,
+};
 
 const NO_CONSUMER: &str = "the local destination has no consumer; start an inbox with a handler for the local source \
     of that name, or run `inbox outbox redirect`";
+
+const NO_KEY: &str = "the message has no ordering key, but its handler has `order_by`; publish such messages with \
+    `.key(..)`, and replay this one to run it outside any order";
+
+/// A consumer's copy of a message that ended without a row, so that no worker will count it.
+pub(super) struct Unstored {
+    destination: String,
+    message_type: Option<String>,
+    consumer: Option<String>,
+    is_collision: bool,
+    /// The text of its dead letter, or `None` for a duplicate.
+    failure: Option<FailureText>,
+}
+
+impl Unstored {
+    /// Counts it for its handler, or as `unrouted` if this process does not have that handler.
+    pub(super) fn count<Db: InboxDatabase>(
+        self,
+        handlers: &[Arc<Registered<Db>>],
+        unrouted: &Counters,
+    ) {
+        let handler = handlers.iter().find(|it| {
+            self.consumer.as_deref() == Some(it.spec.consumer)
+                && listens_to(&it.spec, &self.destination)
+                && takes_type(&it.spec, self.message_type.as_deref())
+        });
+        let counters = handler.map_or(unrouted, |it| &it.counters);
+        if self.is_collision {
+            counters.count(Event::Collision);
+        }
+        if let Some(failure) = self.failure {
+            counters.record_dead_letter(failure.as_str(), false);
+            counters.count(Event::DeadLetter);
+        } else {
+            counters.count(Event::Duplicate);
+        }
+    }
+}
 
 /// A message that has an id and subscribers.
 struct Local<'a> {
@@ -36,13 +79,15 @@ struct Local<'a> {
 }
 
 /// Stores messages in the open transaction, and returns their outcomes. One that is behind a failed message gets none.
+///
+/// Also returns the copies to count after the commit.
 pub(super) async fn deliver<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
     messages: &[OutboxMessage],
-) -> sqlx::Result<Vec<(i64, PublishOutcome)>> {
+) -> sqlx::Result<(Vec<(i64, PublishOutcome)>, Vec<Unstored>)> {
     if messages.is_empty() {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), Vec::new()));
     }
     let destinations = session.relay().get().await?.destinations;
     let (mut outcomes, mut ready) = (Outcomes::default(), Vec::new());
@@ -59,11 +104,12 @@ pub(super) async fn deliver<Db: InboxDatabase>(
     }
     // From here on, only the failure of an earlier message may block a key.
     outcomes.blocked.clear();
-    let mut batches = vec![Vec::from_iter(&ready)];
+    let (mut batches, mut unstored) = (vec![Vec::from_iter(&ready)], Vec::new());
     while let Some(mut batch) = batches.pop() {
         batch.retain(|it| !outcomes.blocks(it.outgoing));
         session.outbox().set_savepoint().await?;
-        let Err(error) = write(cx, session, &batch).boxed().await else {
+        let written = write(cx, session, &batch).boxed().await;
+        let Err(error) = written.map(|of_batch| unstored.extend(of_batch)) else {
             let sent = batch
                 .iter()
                 .map(|it| (it.outgoing.row, PublishOutcome::Sent));
@@ -86,7 +132,7 @@ pub(super) async fn deliver<Db: InboxDatabase>(
             }
         }
     }
-    Ok(outcomes.all)
+    Ok((outcomes.all, unstored))
 }
 
 #[derive(Default)]
@@ -168,14 +214,43 @@ impl<'a> Local<'a> {
         letter.tenant = self.id.tenant();
         letter
     }
+
+    fn duplicate(&self, consumer: Option<&str>, is_collision: bool) -> Unstored {
+        Unstored {
+            destination: self.outgoing.destination.clone(),
+            message_type: self.content.original.type_name().map(Into::into),
+            consumer: consumer.map(str::to_owned),
+            is_collision,
+            failure: None,
+        }
+    }
+
+    /// Returns the key of a consumer's claim.
+    fn identify<'s>(
+        &'s self,
+        consumer: &'s str,
+        options: &LocalOptions,
+        has_created_at: bool,
+    ) -> Result<ClaimKey<'s>, Invalid> {
+        let envelope = self.content.original;
+        if self.id.tenant().is_none() {
+            check_without_tenant(envelope, options.tenant_header.as_deref())
+                .map_err(|problem| Invalid::NoTenant(problem, None))?;
+        }
+        let created_at =
+            has_created_at.then(|| envelope.created_at(&Place::header(CREATED_AT), &self.id));
+        Ok(ClaimKey {
+            created_at: created_at.transpose().map_err(Invalid::NoCreatedAt)?,
+            ..ClaimKey::new(consumer, self.id.stored())
+        })
+    }
 }
 
 /// One consumer's copy of a message.
 struct Routed<'a> {
     local: &'a Local<'a>,
-    subscription: &'a LocalSubscription,
+    options: &'a LocalOptions,
     key: ClaimKey<'a>,
-    is_ordered: bool,
 }
 
 /// Stores each message for the consumers that take its type, or else dead-letters it.
@@ -183,55 +258,47 @@ async fn write<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
     messages: &[&Local<'_>],
-) -> sqlx::Result<()> {
+) -> sqlx::Result<Vec<Unstored>> {
     // Sorted, so that the consumers' locks are always taken in the same order.
     let mut by_consumer = BTreeMap::<&str, Vec<_>>::new();
+    let mut unstored = Vec::new();
     for &local in messages {
-        let (envelope, mut is_taken) = (local.content.original, false);
-        let type_name = envelope.type_name();
+        let (type_name, mut is_taken) = (local.content.original.type_name(), false);
         for (consumer, subscription) in local.subscribers {
-            if subscription.selecting(type_name.as_deref()).is_none() {
+            let Some(options) = subscription.options(type_name.as_deref()) else {
                 continue;
-            }
+            };
             is_taken = true;
-            let mut key = ClaimKey::new(consumer, local.id.stored());
-            if subscription.has_created_at {
-                match envelope.created_at(&Place::header(CREATED_AT), &local.id) {
-                    Ok(time) => key.created_at = Some(time),
-                    Err(problem) => {
-                        let (reason, text) = (
-                            DeadLetterReason::InvalidCreatedAt,
-                            FailureText::new(problem),
-                        );
-                        dead_letter(session, &local.letter(Some(consumer), reason, &text)).await?;
-                        continue;
-                    }
+            match local.identify(consumer, options, subscription.has_created_at) {
+                Ok(key) => {
+                    let routed = Routed {
+                        local,
+                        options,
+                        key,
+                    };
+                    by_consumer.entry(consumer).or_default().push(routed);
+                }
+                Err(why) => {
+                    unstored.push(dead_letter_invalid(session, local, consumer, &why).await?)
                 }
             }
-            let routed = Routed {
-                local,
-                subscription,
-                key,
-                is_ordered: subscription.orders(type_name.as_deref()),
-            };
-            by_consumer.entry(consumer).or_default().push(routed);
         }
         if !is_taken {
-            drop_or_dead_letter(session, local, type_name.as_deref()).await?;
+            unstored.extend(drop_or_dead_letter(session, local, type_name.as_deref()).await?);
         }
     }
     for (consumer, routed) in by_consumer {
         let mut rest = &routed[..];
         while !rest.is_empty() {
             let (batch, later) = rest.split_at(batch_size(rest));
-            store(session, consumer, batch).await?;
+            unstored.extend(store(session, consumer, batch).await?);
             rest = later;
         }
         if cx.settings.listen_notify {
             Db::notify(session.messages(), consumer).await?;
         }
     }
-    Ok(())
+    Ok(unstored)
 }
 
 /// Returns how many of the first messages one insert can take. A repeated id must find the row of its first copy.
@@ -248,23 +315,29 @@ async fn store<Db: InboxDatabase>(
     session: &mut Session<Db>,
     consumer: &str,
     batch: &[Routed<'_>],
-) -> sqlx::Result<()> {
+) -> sqlx::Result<Vec<Unstored>> {
     let new = Vec::from_iter(batch.iter().map(|it| NewMessage {
         message: WaitingMessage {
             key: it.key,
             source: &it.local.outgoing.destination,
             content: it.local.content,
         },
-        ordering_key: it.local.key.as_ref().filter(|_| it.is_ordered),
+        ordering_key: it.local.key.as_ref().filter(|_| it.options.is_ordered),
         not_before: None,
     }));
     let outcomes = session
         .messages()
         .store(consumer, &new, Position::START)
         .await?;
+    let mut unstored = Vec::new();
     for (routed, outcome) in batch.iter().zip(outcomes) {
         let (local, key) = (routed.local, routed.key);
         let (reason, text) = match outcome {
+            // Storing it first has shown that it is neither late nor a copy, which must not become a dead letter.
+            StoreOutcome::Stored if routed.options.needs_key && local.key.is_none() => {
+                session.messages().withdraw(key).await?;
+                (DeadLetterReason::NoOrderingKey, NO_KEY)
+            }
             StoreOutcome::Stored => continue,
             StoreOutcome::Late => (DeadLetterReason::Late, LATE),
             StoreOutcome::Known(copy) if !copy.has_other_payload => {
@@ -275,23 +348,42 @@ async fn store<Db: InboxDatabase>(
                         .take_copy(key, source, content, false)
                         .await?;
                 }
+                unstored.push(local.duplicate(Some(consumer), false));
                 continue;
             }
             StoreOutcome::Known(copy) if copy.is_dead => (DeadLetterReason::Blocked, BLOCKED),
-            StoreOutcome::Known(_) if routed.subscription.dead_letters_collisions => {
+            StoreOutcome::Known(_) if routed.options.dead_letters_collisions => {
                 (DeadLetterReason::Collision, COLLISION)
             }
             StoreOutcome::Known(_) => {
                 log_collision(key, "was stored or processed before");
+                unstored.push(local.duplicate(Some(consumer), true));
                 continue;
             }
         };
         let text = FailureText::new(text);
         let mut letter = local.letter(Some(consumer), reason, &text);
         letter.created_at = key.created_at;
-        dead_letter(session, &letter).await?;
+        unstored.push(dead_letter(session, local, &letter).await?);
     }
-    Ok(())
+    Ok(unstored)
+}
+
+/// Dead-letters a message that a consumer cannot claim.
+async fn dead_letter_invalid<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    local: &Local<'_>,
+    consumer: &str,
+    why: &Invalid,
+) -> sqlx::Result<Unstored> {
+    let text = why.text();
+    let mut letter = local.letter(Some(consumer), why.reason(), &text);
+    // Under its plain id, the dead letter would block a message that rightly has no tenant.
+    let of_unknown_tenant = stored_id(local.id.as_str(), Some(UNKNOWN_TENANT));
+    if letter.reason == DeadLetterReason::InvalidTenant {
+        letter.id = Some(StoredId::from_encoded(&of_unknown_tenant));
+    }
+    dead_letter(session, local, &letter).await
 }
 
 /// Finishes a message that no consumer takes. A replay offers it to all subscribers, like a broker's message.
@@ -299,10 +391,10 @@ async fn drop_or_dead_letter<Db: InboxDatabase>(
     session: &mut Session<Db>,
     local: &Local<'_>,
     type_name: Option<&str>,
-) -> sqlx::Result<()> {
+) -> sqlx::Result<Option<Unstored>> {
     let mut subscriptions = local.subscribers.values();
     let text = match type_name {
-        Some(name) if subscriptions.any(|it| it.ignored.contains(name)) => return Ok(()),
+        Some(name) if subscriptions.any(|it| it.ignored.contains(name)) => return Ok(None),
         Some(name) => FailureText::new(format_args!(
             "no consumer of the local destination takes messages of type {name:?}; add it to the `on` of a handler, \
              or to the builder's `.ignore(..)`"
@@ -316,18 +408,26 @@ async fn drop_or_dead_letter<Db: InboxDatabase>(
         Recipients::from_iter(local.subscribers.keys().map(String::as_str)).to_string();
     let mut letter = local.letter(None, DeadLetterReason::UnknownType, &text);
     letter.recipients = Some(&recipients);
-    dead_letter(session, &letter).await
+    dead_letter(session, local, &letter).await.map(Some)
 }
 
 async fn dead_letter<Db: InboxDatabase>(
     session: &mut Session<Db>,
+    local: &Local<'_>,
     letter: &DeadLetter<'_>,
-) -> sqlx::Result<()> {
-    if !session.dead_letters().was_discarded(letter, false).await? {
-        session
-            .store_dead_letter(letter, ExistingEntry::Reopen)
-            .await?;
-        log_dead_letter(letter, None);
+) -> sqlx::Result<Unstored> {
+    if session.dead_letters().was_discarded(letter, false).await? {
+        return Ok(local.duplicate(letter.consumer, false));
     }
-    Ok(())
+    session
+        .store_dead_letter(letter, ExistingEntry::Reopen)
+        .await?;
+    log_dead_letter(letter, None);
+    Ok(Unstored {
+        failure: Some(letter.text.clone()),
+        ..local.duplicate(
+            letter.consumer,
+            letter.reason == DeadLetterReason::Collision,
+        )
+    })
 }

@@ -243,7 +243,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 if !Self::LOCKS_WHILE_SENDING {
                     session.begin(&self.cx.begin).await?;
                 }
-                let delivered = local::deliver(self.cx, session, &sent.local).await?;
+                let (delivered, unstored) = local::deliver(self.cx, session, &sent.local).await?;
                 outcomes.extend_from_slice(&delivered);
                 let moved = delivered.iter().filter(|it| it.1 == PublishOutcome::Sent);
                 let moved = Vec::from_iter(moved.map(|(row, _)| *row));
@@ -252,6 +252,9 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 rows.record_resends(resent).await?;
                 rows.remove_delivered(&moved).await?;
                 session.commit().await?;
+                for message in unstored {
+                    message.count(self.handlers, &self.relay.unrouted);
+                }
                 self.relay
                     .watch
                     .count(moved.len(), delivered.len() - moved.len());

@@ -23,7 +23,8 @@ use crate::db::{
 };
 use crate::dispatch::{Backlog, Dispatcher};
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, RelayTracker, TaskHealth, Traces};
+use crate::observe::{AlertKind, Alerts, Counters, RelayTracker, TaskHealth, Traces};
+use crate::process::Registered;
 use crate::task::timeout;
 
 /// How long a round waits for another relay's lock before it retries.
@@ -41,6 +42,8 @@ const MAX_MEASURE_PAUSE: Duration = Duration::from_secs(30);
 pub(crate) struct Relay {
     pub(super) sender: Sender,
     pub(crate) watch: Arc<RelayTracker>,
+    /// The counters for local messages whose handler is not in this process.
+    pub(crate) unrouted: Arc<Counters>,
     writes: watch::Receiver<()>,
 }
 
@@ -49,10 +52,12 @@ impl Relay {
         publisher: Option<Arc<dyn Publisher>>,
         tables: &Tables,
         traces: Traces,
+        alerts: &Alerts,
     ) -> Self {
         Self {
             sender: Sender::new(publisher, traces),
             watch: Arc::new(RelayTracker::new()),
+            unrouted: Arc::new(Counters::new(alerts.clone())),
             writes: application_writes(tables),
         }
     }
@@ -61,6 +66,7 @@ impl Relay {
     pub(crate) async fn run<Db: InboxDatabase>(
         self,
         dispatcher: Arc<Dispatcher<Db>>,
+        handlers: Vec<Arc<Registered<Db>>>,
         handlers_ended: CancellationToken,
     ) {
         let cx = &*dispatcher.cx;
@@ -69,7 +75,7 @@ impl Relay {
             tokio::time::sleep(FLUSH_TIMEOUT).await;
         };
         tokio::select! {
-            () = Task::new(cx, &dispatcher.backlog, self).serve(&handlers_ended) => {}
+            () = Task::new(cx, &dispatcher.backlog, &handlers, self).serve(&handlers_ended) => {}
             () = flush_timeout => {}
             () = cx.abort.cancelled() => {}
         }
@@ -79,6 +85,7 @@ impl Relay {
 pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) cx: &'cx Context<Db>,
     pub(super) backlog: &'cx Backlog,
+    pub(super) handlers: &'cx [Arc<Registered<Db>>],
     pub(super) relay: Relay,
     pub(super) begin: Begin,
     /// Kept between rounds that follow each other closely.
@@ -103,7 +110,12 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
 }
 
 impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
-    fn new(cx: &'cx Context<Db>, backlog: &'cx Backlog, relay: Relay) -> Self {
+    fn new(
+        cx: &'cx Context<Db>,
+        backlog: &'cx Backlog,
+        handlers: &'cx [Arc<Registered<Db>>],
+        relay: Relay,
+    ) -> Self {
         let begin = Begin {
             isolation: Isolation::ReadCommitted,
             lock_timeout: LOCK_WAIT,
@@ -114,6 +126,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             schedule: Schedule::new(cx.settings.poll_interval, Instant::now()),
             cx,
             backlog,
+            handlers,
             relay,
             begin,
             session: None,

@@ -14,7 +14,8 @@ use super::usage::{read_usage, usage};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{
-    ConsumerRow, Destinations, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
+    ConsumerRow, Destinations, InboxDatabase, LocalSubscription, Owner, RecordedRetention,
+    Standbys, period_start,
 };
 use crate::log_limit::log_limited;
 use crate::maintenance::partitions;
@@ -120,7 +121,9 @@ impl ConsumerRecords {
         let mut rows = cx.consumer_records().await?;
         let accepted = self.check_ids(cx, &rows).boxed().await?;
         // Relays must know these consumers before this process publishes a message for them.
-        subscribe(cx, &self.local).boxed().await?;
+        subscribe(cx, &self.local, LocalSubscription::replace_options)
+            .boxed()
+            .await?;
         // Other processes must know about the standbys before this one commits a message.
         let can_wait = accepted.is_empty()
             && self.by_name.values().all(|it| it.standbys.is_empty())
@@ -274,7 +277,9 @@ impl ConsumerRecords {
                     let detail = untimed.swap_remove(name);
                     update_alert(&cx.monitor, name, AlertKind::CreatedAtMissing, detail);
                 }
-                subscribe(&cx, &self.local).boxed().await?;
+                subscribe(&cx, &self.local, LocalSubscription::add_missing)
+                    .boxed()
+                    .await?;
                 self.write(&cx, &mut rows, None).await?;
                 let created = self.create_partitions(&cx, &rows).await;
                 cx.record_run(&mut of_partitions, &created);

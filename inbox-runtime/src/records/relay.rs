@@ -9,7 +9,7 @@ use sqlx::Pool;
 
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
-use crate::db::{Destinations, InboxDatabase, RelayRow, RelayRows, Standbys};
+use crate::db::{Destinations, InboxDatabase, LocalSubscription, RelayRow, RelayRows, Standbys};
 use crate::settings::BrokerName;
 use crate::wording::list;
 
@@ -34,10 +34,11 @@ impl DeclaredRelay {
     }
 }
 
-/// Adds the subscriptions of this process to the record, unless it has them already.
+/// Records the subscriptions of this process. `apply` gets a recorded one, and the process's own.
 pub(super) async fn subscribe<Db: InboxDatabase>(
     cx: &Context<Db>,
     own: &Destinations,
+    apply: fn(&mut LocalSubscription, &LocalSubscription),
 ) -> sqlx::Result<()> {
     if own.is_empty() {
         return Ok(());
@@ -47,7 +48,7 @@ pub(super) async fn subscribe<Db: InboxDatabase>(
             let recorded = record.destinations.entry(name.clone()).or_default();
             for (consumer, subscription) in subscribers {
                 let recorded = recorded.entry(consumer.clone()).or_default();
-                recorded.merge(subscription);
+                apply(recorded, subscription);
             }
         }
     };

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once};
 use std::time::{Instant, SystemTime};
 
-use inbox_core::__internal::{HandlerSpec, Mode, stored_id};
+use inbox_core::__internal::{HandlerSpec, Mode, check_without_tenant, stored_id};
 use inbox_core::adapter::{Capabilities, Peer};
 use inbox_core::extract::{InvalidTenant, Tenant};
 use inbox_core::{Envelope, MessageId, Place};
@@ -40,6 +40,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) id_places: Vec<Place>,
     pub(crate) id_scope: Option<String>,
     pub(crate) tenant: Option<Place>,
+    /// The builder's tenant header, which a local message must not have in place of a tenant.
+    pub(crate) tenant_header: Option<String>,
     pub(crate) subscribers: Vec<Arc<Subscriber<Db>>>,
     /// The consumers that get a row for a message that cannot be routed yet.
     pub(crate) recipients: Recipients,
@@ -73,6 +75,7 @@ impl<Db: InboxDatabase> Route<Db> {
             id_places: self.id_places.clone(),
             id_scope: self.id_scope.clone(),
             tenant: self.tenant.clone(),
+            tenant_header: self.tenant_header.clone(),
             subscribers: self.subscribers.clone(),
             recipients: self.recipients.clone(),
             ignored: Arc::clone(&self.ignored),
@@ -183,7 +186,9 @@ impl<Db: InboxDatabase> Route<Db> {
     pub(super) fn tenant_of(&self, envelope: &Envelope) -> Result<Option<Tenant>, InvalidTenant> {
         let place = self.tenant.as_ref();
         match place.map(|place| envelope.tenant_in(place)) {
-            Some(Err(_)) if self.is_local => Ok(None),
+            Some(Err(_)) if self.is_local => {
+                check_without_tenant(envelope, self.tenant_header.as_deref()).and(Ok(None))
+            }
             tenant => tenant.transpose(),
         }
     }
