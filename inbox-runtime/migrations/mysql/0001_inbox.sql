@@ -28,12 +28,14 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
+-- `is_local` is set for such an entry if its source is a local destination, whose later subscribers get a row too.
 -- `has_payload` lets the purge find replayed dead letters without reading those that it has erased.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     entry_key       VARBINARY(64) NOT NULL UNIQUE,
     source          TEXT NOT NULL,
     recipients      TEXT,
+    is_local        INT NOT NULL DEFAULT 0,
     consumer_name   VARBINARY(255),
     message_id      VARBINARY(8000),
     tenant          VARBINARY(255),

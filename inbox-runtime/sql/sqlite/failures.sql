@@ -47,11 +47,11 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
     handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun,
-    caused_by)
+    caused_by, is_local)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, strftime('%Y-%m-%dT%H:%M:%fZ', $13 / 1e6, 'unixepoch'),
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
         strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
-    $14, $15, $16, $17)
+    $14, $15, $16, $17, $18)
 ON CONFLICT (entry_key) DO UPDATE SET
     payload = CASE WHEN {dead_letters}.headers IN ('erased', 'discarded')
         THEN excluded.payload ELSE {dead_letters}.payload END,

@@ -408,6 +408,7 @@ async fn drop_or_dead_letter<Db: InboxDatabase>(
         Recipients::from_iter(local.subscribers.keys().map(String::as_str)).to_string();
     let mut letter = local.letter(None, DeadLetterReason::UnknownType, &text);
     letter.recipients = Some(&recipients);
+    letter.is_local = true;
     dead_letter(session, local, &letter).await.map(Some)
 }
 

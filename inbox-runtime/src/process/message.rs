@@ -19,6 +19,8 @@ pub(crate) struct Message<'a> {
     /// The creation time under which the message is claimed.
     pub(crate) created_at: Option<SystemTime>,
     pub(crate) source: &'a str,
+    /// Whether the source is a local destination.
+    pub(crate) is_local: bool,
     /// The value of `messaging.system` in traces.
     pub(crate) system: &'static str,
     /// `None` if no handler takes the message.
@@ -69,6 +71,7 @@ impl<'a> Message<'a> {
         Self {
             content,
             source,
+            is_local: false,
             created_at: None,
             system: "inbox",
             spec: None,

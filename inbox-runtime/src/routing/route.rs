@@ -151,6 +151,7 @@ impl<Db: InboxDatabase> Route<Db> {
     ) -> Message<'a> {
         let counters = handler.map_or(&self.unrouted, |handler| &handler.counters);
         Message {
+            is_local: self.is_local,
             system: self.system,
             spec: handler.map(|handler| &handler.spec),
             ..Message::new(content, &self.source, counters, history)

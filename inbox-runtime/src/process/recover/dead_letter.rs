@@ -138,6 +138,7 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     let mut letter = letter_of(message, id, reason, text);
     letter.tenant = tenant;
     letter.recipients = letter.consumer.is_none().then_some(&recipients);
+    letter.is_local = letter.consumer.is_none() && message.is_local;
     let (Some(consumer), Some(message_id)) = (letter.consumer, id) else {
         return store(conn, message, &letter).await;
     };

@@ -78,6 +78,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
             ("entry_key", Bytes(32), Always),
             ("source", NAME, Always),
             ("recipients", NOTE, Sometimes),
+            ("is_local", Integer(4), ByDefault("0")),
             ("consumer_name", CONSUMER, Sometimes),
             ("message_id", Id(FailureText::MAX_BYTES), Sometimes),
             ("tenant", Id(MAX_ID_BYTES), Sometimes),
