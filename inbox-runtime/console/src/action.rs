@@ -172,13 +172,13 @@ impl Action {
                 destination,
                 consumer,
                 message_type,
-            } => {
-                let of_type = message_type
-                    .as_ref()
-                    .map(|it| format!("the type {it:?} of "));
-                let of_type = of_type.unwrap_or_default();
-                format!("stop delivering {of_type}`{destination}` to consumer `{consumer}`")
-            }
+            } => match message_type {
+                Some(name) => format!(
+                    "stop delivering the type {name:?} of `{destination}` to consumer `{consumer}`, and dead-letter its \
+                     waiting messages"
+                ),
+                None => format!("stop delivering `{destination}` to consumer `{consumer}`"),
+            },
             Self::ResetRetention(name) => format!(
                 "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
             ),
@@ -282,7 +282,14 @@ impl Action {
                 message_type,
             } => {
                 let ending = outbox.unsubscribe(destination, consumer, message_type.as_deref(), by);
-                total(ending.await?.into(), "unsubscribed")
+                match ending.await? {
+                    None => total(0, "unsubscribed"),
+                    Some(0) => total(1, "unsubscribed"),
+                    Some(count) => total(
+                        1,
+                        &format!("unsubscribed; {count} waiting messages dead-lettered"),
+                    ),
+                }
             }
             Self::PauseConsumer(name) => {
                 let effect = pause_effect(admin, name).await?.unwrap_or_default();

@@ -271,13 +271,17 @@ fn unsubscribing(
     let mut types = all
         .filter(|it| it.consumer == *consumer)
         .flat_map(|it| &it.types);
-    let option = match types.any(|(of, _)| of == source) {
-        true => format!(" --type {}", shell_word(selecting)),
-        false => String::new(),
+    let rest = match types.any(|(of, _)| of == source) {
+        true => format!(
+            " --type {}`, which dead-letters its waiting messages",
+            shell_word(selecting)
+        ),
+        false => {
+            "`, and then `inbox waiting dead-letter` for the messages that still wait".to_owned()
+        }
     };
     Some(format!(
-        "; if it was retired, run `inbox outbox unsubscribe {} {consumer}{option}`, and then `inbox waiting \
-         dead-letter` for the messages that still wait",
+        "; if it was retired, run `inbox outbox unsubscribe {} {consumer}{rest}",
         shell_word(source)
     ))
 }

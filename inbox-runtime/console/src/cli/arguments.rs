@@ -393,7 +393,7 @@ pub(super) enum Outbox {
     Unsubscribe {
         destination: String,
         consumer: String,
-        /// Only messages of this type; '*' names a handler that takes every type
+        /// Only this type, whose waiting messages become dead letters; '*' names a handler that takes every type
         #[arg(long = "type", value_name = "TYPE")]
         message_type: Option<String>,
     },

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 /// Stands for every type. No handler's `on` can contain it.
-const ANY: &str = "*";
+pub(in crate::db) const ANY: &str = "*";
 
 /// The subscribers of each local destination, by its name.
 pub(crate) type Destinations = BTreeMap<String, Subscribers>;
@@ -51,8 +51,8 @@ impl LocalSubscription {
 
     /// Records the subscription of a process that starts.
     ///
-    /// A handler without `on` also replaces the options of the named types. Otherwise, the entry of an earlier version's
-    /// `on = "Paid"` would hide its `order_by`.
+    /// A handler without `on` also replaces the options of the named types. Otherwise, the entry of an earlier
+    /// version's `on = "Paid"` would hide its `order_by`.
     pub(crate) fn replace_options(&mut self, own: &Self) {
         for (name, recorded) in &mut self.types {
             if let Some(options) = own.options(Some(name)) {

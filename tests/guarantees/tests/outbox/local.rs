@@ -7,8 +7,8 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database,
     on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{AdminError, Filter, RecordKind};
-use inbox_runtime::extract::Tenant;
+use inbox_runtime::admin::{AdminError, Filter, Reassignment, RecordKind};
+use inbox_runtime::extract::{Attempt, Tenant};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::outbox::{Publish as _, Publishing};
 use inbox_runtime::{
@@ -172,6 +172,7 @@ on_each_database!(
                 .unsubscribe("booked", "billing", None, "ada")
                 .await
                 .unwrap()
+                .is_some()
         );
         publish(sandbox, "m-3", "Paid").await;
         sandbox.until_count(0, UNSENT).await;
@@ -228,6 +229,7 @@ on_each_database!(
                 .unsubscribe("booked", "billing", Some("Refunded"), "ada")
                 .await
                 .unwrap()
+                .is_some()
         );
         let running = old().start().await;
         publish(sandbox, "m-3", "Refunded").await;
@@ -388,15 +390,20 @@ on_each_database!(
     async fn the_settings_of_a_relay_do_not_change_the_id() {
         let sandbox = &Db::fresh(4).await;
         let books = || local(sandbox).register(stored::handler());
-        for relay in [books(), books().tenant(Place::header("tenant"))] {
+        books().build().await.unwrap();
+        let other_role = local(sandbox).register(other_refund::handler());
+        for relay in [other_role.tenant(Place::header("tenant")), books()] {
             publish_with(sandbox, "booked", "m-1", |it| {
                 it.local().header("tenant", "acme")
             })
             .await;
             let running = relay.start().await;
-            until_finished(sandbox).await;
+            sandbox.until_count(0, UNSENT).await;
             running.stop().await;
         }
+        let running = books().start().await;
+        until_finished(sandbox).await;
+        running.stop().await;
         assert_eq!(sandbox.ledger().await, ["m-1"]);
     }
 
@@ -515,6 +522,250 @@ async fn a_consumers_own_rules_are_refused_with_the_publishers_way_to_say_the_sa
     assert!(
         error.contains("`.delay(..)`") && error.contains("`from`"),
         "{error}"
+    );
+}
+
+/// The recorded subscriptions follow the code that runs.
+mod deploys {
+    use super::*;
+
+    async fn replay_all<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
+        let (letters, all) = (
+            sandbox.admin().await.dead_letters(),
+            Filter::new().all_consumers(),
+        );
+        letters.replay_all(&all, "ada", drop).await.unwrap();
+        until_finished(sandbox).await;
+    }
+
+    on_each_database_tiered!(
+        #[inbox_handler(consumer = "books", on = "Paid", mode = "stored")]
+        async fn unordered(
+            order: OrderPlaced,
+            tx: &mut Tx<Db>,
+            id: MessageId,
+            attempt: Attempt,
+        ) -> Result<(), HandlerError> {
+            if id.as_str() == "flaky" && attempt.0 == 1 {
+                return Err(HandlerError::new("not yet"));
+            }
+            bill!(Db, order, id, tx);
+            Ok(())
+        }
+
+        #[inbox_handler(consumer = "books", mode = "stored", order_by = "key")]
+        async fn any_in_order(
+            order: OrderPlaced,
+            tx: &mut Tx<Db>,
+            id: MessageId,
+            attempt: Attempt,
+        ) -> Result<(), HandlerError> {
+            unordered(order, tx, id, attempt).await
+        }
+
+        #[inbox_handler(consumer = "books", on = "Paid", mode = "stored", order_by = "key")]
+        async fn paid(
+            order: OrderPlaced,
+            tx: &mut Tx<Db>,
+            id: MessageId,
+        ) -> Result<(), HandlerError> {
+            bill!(Db, order, id, tx);
+            Ok(())
+        }
+
+        #[inbox_handler(consumer = "books", on = "Refunded", mode = "stored", order_by = "key")]
+        async fn refunded(
+            order: OrderPlaced,
+            tx: &mut Tx<Db>,
+            id: MessageId,
+        ) -> Result<(), HandlerError> {
+            paid(order, tx, id).await
+        }
+
+        #[inbox_handler(consumer = "neighbor", on = "Refunded", order_by = "key")]
+        async fn neighbor(
+            order: OrderPlaced,
+            tx: &mut Tx<Db>,
+            id: MessageId,
+        ) -> Result<(), HandlerError> {
+            paid(order, tx, id).await
+        }
+
+        async fn publish_without_key(sandbox: &Sandbox<Db>, id: &str, message_type: &str) {
+            let mut tx = sandbox.pool.begin().await.unwrap();
+            let message = tx.publish_bytes("booked", order(id).payload).local();
+            message.id(id).message_type(message_type).await.unwrap();
+            tx.commit().await.unwrap();
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn the_options_of_the_latest_start_apply_to_every_type_that_it_takes() {
+            let sandbox = &Db::fresh(4).await;
+            let old = || local(sandbox).register(unordered::handler());
+            old().build().await.unwrap();
+            for id in ["flaky", "m-1", "m-2"] {
+                publish(sandbox, id, "Paid").await;
+            }
+            let running = local(sandbox)
+                .register(any_in_order::handler())
+                .start()
+                .await;
+            until_finished(sandbox).await;
+            running.stop().await;
+            assert_eq!(sandbox.ledger().await, ["flaky", "m-1", "m-2"]);
+
+            let rolled_back = old().start().await;
+            publish_without_key(sandbox, "m-3", "Paid").await;
+            until_finished(sandbox).await;
+            rolled_back.stop().await;
+            sandbox.assert_stored_once("m-3").await;
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn the_messages_of_an_unsubscribed_type_block_no_key() {
+            let sandbox = &Db::fresh(4).await;
+            for retired in [refunded::handler(), any_in_order::handler()] {
+                local(sandbox).register(retired).build().await.unwrap();
+            }
+            let running = local(sandbox).register(paid::handler()).start().await;
+            for (id, message_type) in [("m-1", "Refunded"), ("m-2", "Viewed"), ("m-3", "Paid")] {
+                publish(sandbox, id, message_type).await;
+            }
+            sandbox.until_count(3, UNFINISHED).await;
+
+            let outbox = sandbox.admin().await.outbox();
+            // At first, `*` still takes the refund.
+            for (name, dead_letters) in [("Refunded", 0), ("*", 2)] {
+                outbox
+                    .unsubscribe("booked", "books", Some(name), "ada")
+                    .await
+                    .unwrap();
+                assert_eq!(sandbox.dead_letters().await.len(), dead_letters, "{name}");
+            }
+            sandbox.until_count(1, "ledger").await;
+            running.stop().await;
+
+            let running = local(sandbox)
+                .register(any_in_order::handler())
+                .start()
+                .await;
+            replay_all(sandbox).await;
+            running.stop().await;
+            assert_eq!(sandbox.ledger().await, ["m-3", "m-1", "m-2"]);
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_consumer_that_is_renamed_as_the_guide_says_runs_each_message_once() {
+            let sandbox = &Db::fresh(4).await;
+            let (old, admin) = (
+                || local(sandbox).register(neighbor::handler()),
+                sandbox.admin().await,
+            );
+            old().build().await.unwrap();
+            admin.pause("neighbor", "ada").await.unwrap();
+            let old = old().start().await;
+            publish(sandbox, "for-old", "Refunded").await;
+            sandbox.until_count(0, UNSENT).await;
+            let new = local(sandbox).register(refunded::handler()).start().await;
+            publish(sandbox, "for-both", "Refunded").await;
+            sandbox.until_count(0, UNSENT).await;
+            old.stop().await;
+
+            admin
+                .outbox()
+                .unsubscribe("booked", "neighbor", None, "ada")
+                .await
+                .unwrap();
+            let rename = Reassignment::new("neighbor", "booked").to_consumer("books");
+            admin.messages().reassign(&rename, "ada").await.unwrap();
+            until_finished(sandbox).await;
+            new.stop().await;
+            assert_eq!(sorted_ledger(sandbox).await, ["for-both", "for-old"]);
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_tenant_that_is_only_in_the_subscribers_header_is_invalid_also_in_a_replay() {
+            let sandbox = &Db::fresh(4).await;
+            for org in ["acme", "globex"] {
+                publish_with(sandbox, "booked", "invoice-1", |it| {
+                    it.local().header("x-org", org)
+                })
+                .await;
+            }
+            let acme = Tenant::new("acme").unwrap();
+            publish_with(sandbox, "booked", "both", |it| {
+                it.local().header("x-org", "acme").tenant(&acme)
+            })
+            .await;
+            publish(sandbox, "neither", "Paid").await;
+            let books = local(sandbox).register(paid::handler());
+            let running = books.tenant("header:x-org").start().await;
+            until_finished(sandbox).await;
+            assert_eq!(sandbox.dead_letters().await, ["invalid_tenant"; 2]);
+
+            replay_all(sandbox).await;
+            running.stop().await;
+            assert_eq!(sorted_ledger(sandbox).await, ["both", "neither"]);
+            let open = "inbox_dead_letters WHERE replayed_at IS NULL AND reason = 'invalid_tenant'";
+            assert_eq!(sandbox.count(open).await, 2);
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn only_a_stored_handler_dead_letters_a_message_without_its_key() {
+            let sandbox = &Db::fresh(4).await;
+            publish_without_key(sandbox, "stored", "Paid").await;
+            publish_without_key(sandbox, "inline", "Refunded").await;
+            let inbox = local(sandbox).register(paid::handler());
+            let running = inbox.register(neighbor::handler()).start().await;
+            until_finished(sandbox).await;
+            assert_eq!(sandbox.dead_letters().await, ["no_ordering_key"]);
+
+            replay_all(sandbox).await;
+            let monitor = running.monitor();
+            running.stop().await;
+            assert_eq!(sandbox.ledger().await, ["inline", "stored"]);
+            assert_eq!(monitor.consumer("books").unwrap().dead_letters, 1);
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn copies_and_collisions_are_counted_by_whichever_process_relays_them() {
+            let sandbox = &Db::fresh(4).await;
+            let books = local(sandbox).register(paid::handler());
+            let relay = process(sandbox).relay(sandbox.broker.clone());
+            for (id, inbox) in [("m-1", books), ("m-2", relay)] {
+                let mut tx = sandbox.pool.begin().await.unwrap();
+                for amount in [1, 1, 2] {
+                    let payload = format!(r#"{{"account":"acc-1","amount":{amount}}}"#);
+                    let message = tx.publish_bytes("booked", payload).local().id(id);
+                    message.key("acc-1").message_type("Paid").await.unwrap();
+                }
+                tx.commit().await.unwrap();
+                let running = inbox.start().await;
+                sandbox.until_count(0, UNSENT).await;
+                let monitor = running.monitor();
+                running.stop().await;
+                let counts = monitor.consumer("books").unwrap_or(monitor.total());
+                assert_eq!((counts.duplicates, counts.collisions), (2, 1), "{id}");
+            }
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_brokers_dead_letter_is_not_replayed_to_a_local_destination_of_the_same_name() {
+            let sandbox = &Db::fresh(4).await;
+            let books = local(sandbox).register(unordered::handler()).start().await;
+            let other = process(sandbox).source("booked", sandbox.broker.queue("orders"));
+            let other = other.register(neighbor::handler()).start().await;
+            sandbox.deliver(order("m-1").message_type("Paid")).await;
+            replay_all(sandbox).await;
+            tokio::join!(books.stop(), other.stop());
+            assert_eq!(sandbox.ledger().await, [""; 0]);
+            assert_eq!(
+                sandbox
+                    .count("inbox_dead_letters WHERE replayed_at IS NULL")
+                    .await,
+                1
+            );
+        }
     );
 }
 

@@ -25,8 +25,20 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .await
     }
 
-    /// Like [`cancel`](Self::cancel), for any reason.
-    pub(super) async fn dead_letter(
+    /// Like [`cancel`](Self::cancel), for any reason, and for a waiting row that the transaction has locked.
+    pub(super) async fn dead_letter_locked(
+        &mut self,
+        id: i64,
+        reason: DeadLetterReason,
+        why: &str,
+    ) -> sqlx::Result<()> {
+        match self.read_waiting(id).await? {
+            Some(message) if self.dead_letter(&message, reason, why).await? => Ok(()),
+            _ => Err(sqlx::Error::RowNotFound),
+        }
+    }
+
+    async fn dead_letter(
         &mut self,
         message: &StoredMessage,
         reason: DeadLetterReason,

@@ -57,13 +57,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
             self.update(&released(), &format!("id = {id} AND status = {Processing}"))
                 .await?;
-            let message = self
-                .read_waiting(id)
-                .await?
-                .ok_or(sqlx::Error::RowNotFound)?;
-            if !self.dead_letter(&message, Late, LOST).await? {
-                return Err(sqlx::Error::RowNotFound);
-            }
+            self.dead_letter_locked(id, Late, LOST).await?;
         }
         Ok(rows.len())
     }

@@ -33,6 +33,8 @@ mod stalled;
 mod subscriptions;
 mod unidentified;
 #[cfg(feature = "admin")]
+mod unsubscribed;
+#[cfg(feature = "admin")]
 mod waiting;
 
 #[cfg(feature = "admin")]
