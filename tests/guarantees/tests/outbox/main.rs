@@ -18,12 +18,16 @@ mod local;
 #[cfg(feature = "servers")]
 mod permanent_failures;
 mod plain;
+#[cfg(feature = "servers")]
+mod probes;
 mod publishing;
 #[cfg(feature = "servers")]
 mod record;
 mod relay;
 #[cfg(feature = "servers")]
 mod resend;
+#[cfg(feature = "servers")]
+mod step_results;
 #[cfg(feature = "servers")]
 mod steps;
 #[cfg(feature = "servers")]

@@ -9,6 +9,8 @@ mod fleet;
 #[cfg(feature = "servers")]
 mod advancing;
 #[cfg(feature = "servers")]
+mod blocking;
+#[cfg(feature = "servers")]
 mod commands;
 #[cfg(feature = "servers")]
 mod consumers;

@@ -7,6 +7,8 @@
 mod chaining;
 #[cfg(feature = "servers")]
 mod deferred;
+#[cfg(feature = "servers")]
+mod dropped_commit;
 mod fence;
 #[cfg(feature = "servers")]
 mod interrupted;
@@ -20,6 +22,8 @@ mod lost_updates;
 mod middleware;
 #[cfg(feature = "servers")]
 mod pooler;
+#[cfg(feature = "servers")]
+mod read_only;
 #[cfg(feature = "servers")]
 mod repositories;
 #[cfg(feature = "servers")]
