@@ -34,6 +34,8 @@ pub(crate) fn classify_code(error: &dyn DatabaseError) -> ErrorClass {
         SERIALIZATION_FAILURE | DEADLOCK_DETECTED | LOCK_NOT_AVAILABLE | "72000" => Transient,
         // "cached plan must not change result type"
         "0A000" if raised_in("RevalidateCachedQuery") => Schema,
+        // Citus reports that a worker node is read-only. A handler's own READ ONLY already fails on the coordinator.
+        READ_ONLY_TRANSACTION if raised_in("ReportResultError") => Outage,
         // A row-level security policy rejects this row. That is a constraint, not a missing grant.
         "42501" if raised_in("ExecWithCheckOptions") => Statement,
         // No partition for this row. It may be created later.

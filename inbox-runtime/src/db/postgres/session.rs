@@ -190,7 +190,14 @@ pub(super) fn push_begin_unchecked(pipeline: &mut Pipeline<'_>, begin: &Begin) {
     let was_chainable = std::mem::replace(&mut pipeline.state.is_chainable, is_chainable);
     if !(is_chainable && was_chainable && pipeline.chain_commit()) {
         let level = begin.isolation.as_sql();
-        pipeline.push(format_args!("BEGIN ISOLATION LEVEL {level} READ WRITE"));
+        if statements.citus.is_none() {
+            pipeline.push(format_args!("BEGIN ISOLATION LEVEL {level} READ WRITE"));
+        } else {
+            // Citus would forward a BEGIN's READ WRITE, and so write to a worker node that an operator has made
+            // read-only.
+            pipeline.push(format_args!("BEGIN ISOLATION LEVEL {level}"));
+            pipeline.push("SET transaction_read_only = off");
+        }
     }
     after_begin(pipeline);
     let idle = begin.idle_timeout.min(statements.idle_limit);

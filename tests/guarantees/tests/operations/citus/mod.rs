@@ -16,7 +16,7 @@ use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::extract::Tenant;
 use inbox_runtime::middleware::{Handled, HandlerCall};
-use inbox_runtime::monitor::{Alert, AlertKind};
+use inbox_runtime::monitor::{Alert, AlertKind, Condition};
 use inbox_runtime::schema::{MigrationError, Tables, migrate_tables, migration_sql};
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, MessageId, Place, State, Tx, inbox_handler, migrate,
@@ -625,4 +625,56 @@ async fn an_alert_names_a_frozen_worker_node_until_it_is_back() {
     .await;
     cluster.deliver(&[("7", "m-1"), ("7", "m-1")]).await;
     assert_eq!(cluster.bookings().await, ["7:m-1"]);
+}
+
+/// Without a cluster, the only server takes the place of the worker nodes.
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_wait_at_no_cost_while_the_worker_nodes_are_read_only() {
+    let workers = match is_cluster() {
+        true => citus::admin_urls().split_off(1),
+        false => vec![environment("POSTGRES_ADMIN_URL")],
+    };
+    for tables in [Tables::default(), colocated()] {
+        let cluster = Cluster::new("bigint").await;
+        migrate_tables(&cluster.sandbox.pool, &tables)
+            .await
+            .unwrap();
+        let name = cluster
+            .sandbox
+            .texts("SELECT current_database()::text")
+            .await
+            .concat();
+        let set_read_only = async |value| {
+            for url in &workers {
+                let node = Sandbox::on_pool(PgPool::connect_lazy(url).unwrap());
+                let alter = format!(
+                    "SET citus.enable_ddl_propagation = off; \
+                     ALTER DATABASE {name} SET default_transaction_read_only = {value}"
+                );
+                node.run(&alter).await;
+                let end = format!(
+                    "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity \
+                     WHERE datname = '{name}' AND backend_type = 'client backend'"
+                );
+                node.run(&end).await;
+            }
+        };
+        let inbox = cluster.inbox().register(inline::handler());
+        let inbox = inbox.build().await.unwrap();
+        set_read_only("on").await;
+        let running = Running::start(inbox);
+        cluster.sandbox.publish(cluster.message("1", "m-1"));
+        let monitor = running.monitor();
+        eventually("the inbox has tried", || async {
+            assert_eq!(cluster.sandbox.acks("m-1"), 0);
+            monitor.total().infrastructure >= 4
+                || matches!(monitor.health().database, Condition::Down { .. })
+        })
+        .await;
+
+        set_read_only("off").await;
+        cluster.sandbox.until_acked().await;
+        running.stop().await;
+        assert_eq!(cluster.bookings().await, ["1:m-1"]);
+    }
 }
