@@ -114,7 +114,7 @@ impl Kafka {
     /// Builds a client's configuration: `own` overrides the cluster's settings, which override `defaults`.
     pub(super) fn config(&self, defaults: &[(&str, &str)], own: &Settings) -> ClientConfig {
         let mut config = ClientConfig::new();
-        // Otherwise rdkafka takes the level from the `log` crate.
+        // Otherwise rdkafka 0.39 takes the level from the `log` crate.
         config.set_log_level(RDKafkaLogLevel::Warning);
         // A frozen broker keeps its connections open, so only a refresh reveals that its partitions have moved.
         config.set("topic.metadata.refresh.interval.ms", "10000");
@@ -191,7 +191,7 @@ fn apply(endpoint: &Endpoint, config: &mut ClientConfig) -> Result<(), String> {
                 .set("sasl.password", password);
         }
         Some(Credentials::Token(_)) if cfg!(feature = "tls") => {
-            // The client would apply a setting and its alias in no particular order.
+            // rdkafka 0.39 would apply a setting and its alias in no particular order.
             config.remove("sasl.mechanism").set(MECHANISM, OAUTHBEARER);
         }
         // librdkafka includes OAUTHBEARER only if it is built with OpenSSL.
@@ -260,7 +260,7 @@ pub(super) fn consumer(config: &ClientConfig, token: Option<Token>) -> Result<Cl
         .create_with_context(Context::new(token))
         .map_err(|error| SourceError::new(config_error(&error)))?;
     if has_token {
-        // The client does not connect until a poll has served its first event, which asks for the token.
+        // rdkafka 0.39 does not connect until a poll has served its first event, which asks for the token.
         client.poll(Duration::ZERO);
     }
     Ok(client)

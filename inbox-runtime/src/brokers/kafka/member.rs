@@ -126,7 +126,7 @@ impl Member {
             Code::Authentication | Code::SaslAuthenticationFailed => {
                 "check the token, or the user and password"
             }
-            // The client would refetch these records forever and block their partition.
+            // librdkafka 2.12 would refetch these records forever and block their partition.
             Code::NotImplemented => {
                 "librdkafka does not support the records' format or compression: update it, or move the group's offset \
                  past them"

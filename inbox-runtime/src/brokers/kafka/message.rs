@@ -68,8 +68,8 @@ fn broker_id(record: &impl Message) -> String {
     id
 }
 
-/// Replaces a header whose name is not UTF-8 with a placeholder. Brokers accept such names, but rdkafka panics on any
-/// safe access to the header.
+/// Replaces a header whose name is not UTF-8 with a placeholder. Brokers accept such names, but rdkafka 0.39 panics
+/// on any safe access to the header.
 fn readable(headers: &impl Headers) -> impl Iterator<Item = Header<'_, &[u8]>> {
     (0..headers.count()).filter_map(|index| {
         let mark = Header {

@@ -60,7 +60,7 @@ impl Poller {
 
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.member.shared);
-        // `close` must run even if `serve` panics, because dropping a client during a rebalance hangs.
+        // `close` must run even if `serve` panics, because dropping a client during a rebalance hangs (rdkafka 0.39).
         shared.lose_on_panic(|| self.serve());
         shared.lose_on_panic(|| self.close());
     }
@@ -174,7 +174,7 @@ impl Poller {
     /// Ends the assignment, so that the source rejoins with a new client.
     ///
     /// An erased cluster also evicts its members. The old client would reject its lower leader epochs as outdated, and
-    /// never fetch again, without reporting an error.
+    /// never fetch again, without reporting an error (librdkafka 2.12).
     fn on_lost(&self, partitions: &TopicPartitionList) {
         let Member { client, shared, .. } = &self.member;
         shared.lose(

@@ -307,7 +307,7 @@ impl KafkaSource {
         if brokers_assign || is_static {
             defaults.retain(|(name, _)| *name != "partition.assignment.strategy");
         }
-        // The client would apply a setting and its alias in no particular order.
+        // rdkafka 0.39 would apply a setting and its alias in no particular order.
         if self.setting(&["fetch.message.max.bytes"]).is_some() {
             defaults.retain(|(name, _)| *name != "max.partition.fetch.bytes");
         }
@@ -495,7 +495,7 @@ impl Source for KafkaSource {
             (config, None) => {
                 topic::describe(config, self.topics.iter().cloned().collect()).await?
             }
-            // That client never polls the queue on which librdkafka asks for a token.
+            // In rdkafka 0.39, that client never polls the queue on which librdkafka asks for a token.
             (_, Some(_)) => Topics::unreadable("rdkafka's admin client cannot use a token"),
         };
         if limits.redelivery_window.is_none() {

@@ -178,7 +178,7 @@ impl Nats {
         let addresses = Self::addresses(&endpoint.address)?;
         let tls = endpoint.encryption(addresses.iter().any(ServerAddr::tls_required))?;
         let credentials = endpoint.credentials.clone();
-        // The client ignores credentials in the URL.
+        // async-nats 0.53 ignores credentials in the URL.
         let options = match credentials.or_else(|| Self::url_credentials(&addresses)) {
             Some(Credentials::User(user, password)) => {
                 ConnectOptions::with_user_and_password(user, password)
@@ -230,9 +230,9 @@ impl Nats {
                 })?;
                 options.require_tls(true).tls_client_config(config)
             }
-            // If the server requires TLS, the client panics unless the program has exactly one rustls provider. An
-            // unreadable certificate turns that into an error.
-            _ => options.add_root_certificates("".into()),
+            // If the server requires TLS, async-nats 0.53 panics unless the program has exactly one rustls provider.
+            // An unreadable certificate turns that into an error.
+            _ => options.add_root_certificates("".into()).tls_optional(),
         };
         if let Some(name) = &self.connection_name {
             options = options.name(name);
@@ -241,8 +241,8 @@ impl Nats {
         let client = options.connect(addresses).await.map_err(|error| {
             SourceError::new(Self::connect_error(&shown, &error, tls.is_some()))
         })?;
-        // An automatic reconnect would send stale acks and pull requests. Without a reachable server, the client closes
-        // instead.
+        // An automatic reconnect would send stale acks and pull requests. async-nats 0.53 cannot turn it off, but
+        // closes if it has no reachable server.
         client.set_server_pool(NOWHERE).await.map_err(|error| {
             SourceError::new(format!("lost the connection to NATS at {shown}: {error}"))
         })?;
@@ -267,7 +267,7 @@ impl Nats {
 
 #[cfg(feature = "tls")]
 fn with_credentials(contents: &str) -> Result<ConnectOptions, &'static str> {
-    // The parser requires a final newline, which secret stores often trim.
+    // async-nats 0.53 requires a final newline, which secret stores often trim.
     ConnectOptions::with_credentials(&format!("{contents}\n")).map_err(|_| {
         "`Endpoint::nats_credentials` has no valid JWT and seed; pass the contents of a `.creds` file, not its path"
     })
@@ -278,7 +278,7 @@ fn with_credentials(_contents: &str) -> Result<ConnectOptions, &'static str> {
     Err("`Endpoint::nats_credentials` is not built in; enable the `tls` feature of inbox-runtime")
 }
 
-/// Removes the credentials, because the client logs the addresses that it tries.
+/// Removes the credentials, because async-nats 0.53 logs the addresses that it tries.
 fn without_login(address: ServerAddr) -> Option<ServerAddr> {
     let mut url = address.into_inner();
     url.set_password(None).and(url.set_username("")).ok()?;

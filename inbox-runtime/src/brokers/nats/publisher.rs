@@ -114,7 +114,7 @@ impl JetStreamPublisher {
             self.confirm_timeout,
         );
         let (connection, generation) = connected_within(limit, self.connection()).await?;
-        // The client's own timeout does not cover waiting for room in its buffer.
+        // The timeout of async-nats 0.53 does not cover waiting for room in its buffer.
         let request = Request::new()
             .headers(headers)
             .payload(envelope.payload.clone())

@@ -19,7 +19,7 @@ pub(super) fn is_soft(error: &lapin::Error, kind: &AMQPSoftError) -> bool {
         if matches!(error.kind(), AMQPErrorKind::Soft(found) if found == kind))
 }
 
-/// Converts a name to a short string. The client's own conversion panics if the name is too long.
+/// Converts a name to a short string. The conversion of lapin 4.13 panics if the name is too long.
 pub(super) fn short(name: &str) -> Result<ShortString, String> {
     ShortString::try_new(name).map_err(|_| {
         format!(

@@ -103,7 +103,7 @@ impl Settle for Shared {
 }
 
 impl Shared {
-    /// The client queues a frame when its future is first polled, which preserves the order. Its `Acker` does not,
+    /// lapin 4.13 queues a frame when its future is first polled, which preserves the order. Its `Acker` does not,
     /// because it spawns a task per frame.
     fn enqueue<'a>(
         &'a self,

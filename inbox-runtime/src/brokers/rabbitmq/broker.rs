@@ -173,24 +173,13 @@ impl RabbitMq {
                 "write a whole URL for each node, or `%2C` for a comma in the virtual host",
             ));
         }
-        let mut address: AMQPUri = url.parse().map_err(|problem: String| {
-            // This error contains the whole URL, with the password.
-            if problem.starts_with("Invalid URL") {
-                wrong("cannot be parsed", FORM)
-            } else {
-                wrong(&format!("cannot be parsed ({problem})"), FORM)
-            }
-        })?;
-        // The parser silently replaces a host that it cannot parse with `localhost`.
+        let mut address: AMQPUri = url
+            .parse()
+            .map_err(|problem| wrong(&format!("cannot be parsed ({problem})"), FORM))?;
+        // lapin 4.13 silently replaces a missing host with `localhost`.
         let host = url.split("://").nth(1).unwrap_or_default();
         let host = host.split(['/', '?', '#']).next().unwrap_or_default();
         let host = host.rsplit('@').next().unwrap_or_default();
-        if host.starts_with('[') {
-            return Err(wrong(
-                "has an IPv6 address as its host, which the AMQP client does not support",
-                "use a host name",
-            ));
-        }
         if host.is_empty() || host.starts_with(':') || address.authority.host.is_empty() {
             return Err(wrong("has no host", FORM));
         }
@@ -282,7 +271,7 @@ impl RabbitMq {
         let connecting = Connection::connector(
             address,
             wire::runtime(),
-            // Without a timeout, the client waits for an unresponsive host as long as the operating system does.
+            // Without a timeout, lapin 4.13 waits for an unresponsive host as long as the operating system does.
             async move |address, _| {
                 match tokio::time::timeout(limit, open(&address, tls.as_ref())).await {
                     // The guard has to see decrypted frames.
@@ -354,7 +343,6 @@ mod tests {
             ("amqp://u:secret", "port"),
             ("amqp://u:secret@/v", "host"),
             ("amqp://", "host"),
-            ("amqp://u:secret@[::1]:5672", "IPv6"),
             ("amqp://u:secret@h/", "virtual host"),
             ("amqp://u:secret@h?heartbeat=x", "cannot be parsed"),
             ("amqp://u:secret@a,b", "a whole URL for each node"),
@@ -372,6 +360,7 @@ mod tests {
             "amqp://h/%2f",
             "amqp://u:p@h:1/v?heartbeat=5",
             "amqp://127.0.0.1:5672/v",
+            "amqp://u:p@[::1]:5672",
             "amqp://u:p,q@a/%2f, amqp://b",
         ] {
             assert!(RabbitMq::new(url).problems().is_empty(), "{url}");

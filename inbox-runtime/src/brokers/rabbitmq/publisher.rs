@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -69,14 +69,13 @@ pub struct RabbitMqPublisher {
 
 /// One connection and its idle channels.
 ///
-/// A channel carries one message at a time, because the client attaches a returned message to whichever confirm comes
+/// A channel carries one message at a time, because lapin 4.13 attaches a returned message to whichever confirm comes
 /// next.
 struct ChannelPool {
     connection: Connection,
     permits: Semaphore,
     destinations: Mutex<HashMap<String, Arc<Semaphore>>>,
     idle: Mutex<Vec<Channel>>,
-    opened: AtomicUsize,
     has_timed_out: AtomicBool,
 }
 
@@ -152,7 +151,7 @@ impl RabbitMqPublisher {
         Ok(pool)
     }
 
-    /// Skips the size check: these properties came from the server, so they fit in its frames.
+    /// Publishes properties that came from the server, and leaves the size check to the client.
     pub(super) async fn publish_raw(
         &self,
         destination: &str,
@@ -201,12 +200,13 @@ impl RabbitMqPublisher {
 
 impl ChannelPool {
     fn new(connection: Connection) -> Self {
+        // Channels that are still closing keep their numbers.
+        let channels = usize::from(connection.configuration().channel_max()) / 8;
         Self {
-            permits: Semaphore::new((max_opened(&connection) / 4).clamp(CHANNELS, ALL_CHANNELS)),
+            permits: Semaphore::new(channels.clamp(CHANNELS, ALL_CHANNELS)),
             connection,
             destinations: Mutex::default(),
             idle: Mutex::default(),
-            opened: AtomicUsize::new(0),
             has_timed_out: AtomicBool::new(false),
         }
     }
@@ -267,9 +267,7 @@ impl ChannelPool {
     }
 
     fn is_usable(&self) -> bool {
-        self.connection.status().connected()
-            && self.opened.load(Relaxed) <= max_opened(&self.connection)
-            && !self.has_timed_out.load(Relaxed)
+        self.connection.status().connected() && !self.has_timed_out.load(Relaxed)
     }
 
     async fn channel(&self) -> Result<Channel, lapin::Error> {
@@ -281,7 +279,6 @@ impl ChannelPool {
                 return Ok(channel);
             }
         }
-        self.opened.fetch_add(1, Relaxed);
         let channel = self.connection.create_channel().await?;
         channel
             .confirm_select(ConfirmSelectOptions::default())
@@ -298,12 +295,6 @@ impl fmt::Debug for RabbitMqPublisher {
             .field("unrouted_exchanges", &self.unrouted_exchanges)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns how many channels a connection may open before it is replaced. Each publish to a missing exchange closes a
-/// channel, and the client does not always free its number.
-fn max_opened(connection: &Connection) -> usize {
-    CHANNELS.max(usize::from(connection.configuration().channel_max()) / 2)
 }
 
 /// Exchange and routing key of a destination.
@@ -344,6 +335,10 @@ fn classify(error: lapin::Error) -> Unpublished {
     } else if is(AMQPSoftError::PRECONDITIONFAILED) {
         // The message is too large, or the server rejected one of its headers.
         Unpublished::Invalid(reason(&error))
+    } else if matches!(error.kind(), lapin::ErrorKind::SerialisationError(_)) {
+        Unpublished::Invalid(format!(
+            "AMQP does not allow one of its names or properties, such as one with U+0000 ({error})"
+        ))
     } else {
         error.into()
     }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use inbox_core::adapter::PublishError;
 use lapin::message::Delivery;
 use lapin::options::BasicAckOptions;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
@@ -58,7 +59,10 @@ impl Renewal {
             self.publisher
                 .publish_raw(&self.destination, copy(&delivery), &delivery.data);
         if let Err(error) = publishing.await {
-            *lock(&self.failed_at) = Some(Instant::now());
+            // A message that cannot be copied, such as one with U+0000 in a property, must not delay other renewals.
+            if !matches!(error, PublishError::Invalid { .. }) {
+                *lock(&self.failed_at) = Some(Instant::now());
+            }
             log_limited!(
                 error,
                 (),
@@ -94,7 +98,7 @@ fn copy(delivery: &Delivery) -> BasicProperties {
     if let Some(keys) = headers.remove("CC") {
         headers.insert("x-inbox-cc".into(), keys);
     }
-    // The client cannot unset a property, so the others are copied one by one.
+    // lapin 4.13 cannot unset a property, so the others are copied one by one.
     let mut copy = BasicProperties::default().with_headers(headers.into());
     macro_rules! keep {
         ($($get:ident => $set:ident,)*) => {$(

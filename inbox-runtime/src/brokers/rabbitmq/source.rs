@@ -340,7 +340,7 @@ impl RabbitMqSource {
             .basic_qos(prefetch, BasicQosOptions { global: false })
             .await
             .map_err(|error| failed("setting the prefetch failed", &error))?;
-        // Spawned so that it completes even if `open` is canceled. If this call were dropped, the client would leak the
+        // Spawned so that it completes even if `open` is canceled. If this call were dropped, lapin 4.13 would leak the
         // consumer and its connection, and the server would send it messages that are never read.
         let subscriber = channel.clone();
         let consuming = tokio::spawn(async move {

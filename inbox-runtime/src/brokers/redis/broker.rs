@@ -241,7 +241,7 @@ async fn open(
     else {
         return Err(io::Error::other("TLS requires a host and port").into());
     };
-    // The client's own TLS panics if the program has two rustls providers and no default.
+    // The TLS of redis 1.8 panics if the program has two rustls providers and no default.
     let stream = tls.connect(host, *port).await?;
     let (connection, driver) =
         MultiplexedConnection::new_with_config(server.redis_settings(), stream, config).await?;
@@ -252,7 +252,7 @@ async fn open(
 
 fn parse(url: &str) -> Result<ConnectionInfo, String> {
     check_escaping(url, false)?;
-    // The client's error may quote the URL.
+    // An error of redis 1.8 may quote the URL.
     url.parse().map_err(|_| {
         format!(
             "{} is not a valid Redis URL; use `redis://user:password@host:6379`, or `rediss://` with the `tls` \

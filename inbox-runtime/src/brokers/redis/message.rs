@@ -18,7 +18,7 @@ const CONTENT_TYPE: &str = "content-type";
 const CORRELATION_ID: &str = "correlation-id";
 const KEY: &str = "key";
 
-/// A stream entry. The client's own type loses the order of fields and drops repeated ones.
+/// A stream entry. The type of redis 1.8 loses the order of fields and drops repeated ones.
 pub(super) struct Entry {
     pub(super) id: String,
     /// Alternating names and values.

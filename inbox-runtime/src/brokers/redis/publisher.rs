@@ -177,7 +177,7 @@ impl RedisPublisher {
     async fn query(&self, adds: &Pipeline) -> Result<Vec<Response>, SourceError> {
         let mut conn = self.connection().await?;
         let mut responses = adds.query_async(&mut conn).await;
-        // The client only notices a closed idle connection when it uses it. At worst, the retry adds duplicates.
+        // redis 1.8 only notices a closed idle connection when it uses it. At worst, the retry adds duplicates.
         if responses
             .as_ref()
             .is_err_and(RedisError::is_connection_dropped)

@@ -97,7 +97,7 @@ impl Queue {
         wait: Duration,
         visibility: Duration,
     ) -> Result<Vec<Message>, String> {
-        // The client has no timeout by default, and one that suits other requests would cut every long poll short.
+        // aws-sdk-sqs 1 has no default timeout, and one that suits other requests would cut every long poll short.
         let limits = TimeoutConfig::builder()
             .operation_attempt_timeout(wait.saturating_add(RESPONSE_TIMEOUT))
             .disable_operation_timeout()

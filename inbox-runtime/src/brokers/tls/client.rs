@@ -55,7 +55,7 @@ impl Tls {
                 })?;
             }
         }
-        // `ClientConfig::builder` panics if the program has two providers and no default.
+        // In rustls 0.23, `ClientConfig::builder` panics if the program has two providers and no default.
         let provider = CryptoProvider::get_default().cloned();
         let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
         let builder = ClientConfig::builder_with_provider(provider)

@@ -25,7 +25,7 @@ use sqlx::Sqlite;
 use crate::support::{billing, until_billed};
 
 /// What rustls says about a server's certificate from another CA, and about one for another host.
-const RUSTLS: [&str; 2] = ["UnknownIssuer", "not valid for name"];
+const RUSTLS: [&str; 2] = ["UnknownIssuer", "not valid for"];
 
 fn path(file: &str) -> String {
     format!("{}/{file}", environment("TLS_CERTIFICATES"))
