@@ -51,7 +51,12 @@ impl TestTopic {
     /// Creates the topic, or recreates it after it was deleted.
     pub async fn make(&self, settings: &[(&str, &str)]) {
         let server_default = TopicReplication::Fixed(-1);
-        let mut topic = NewTopic::new(&self.name, self.partitions, server_default);
+        self.make_with(server_default, settings).await;
+    }
+
+    /// Creates the topic with these replicas.
+    pub async fn make_with(&self, replicas: TopicReplication<'_>, settings: &[(&str, &str)]) {
+        let mut topic = NewTopic::new(&self.name, self.partitions, replicas);
         for (setting, value) in settings {
             topic = topic.set(setting, value);
         }
@@ -195,7 +200,13 @@ impl TestTopic {
 
     /// Publishes a record to partition 0 and returns the broker's error code. This bypasses the client, which can only
     /// write UTF-8 header names.
-    pub async fn publish_raw(&self, headers: &[(&[u8], &[u8])], payload: &[u8]) -> i16 {
+    pub async fn publish_raw(
+        &self,
+        key: &[u8],
+        timestamp: i64,
+        headers: &[(Vec<u8>, Vec<u8>)],
+        payload: &[u8],
+    ) -> i16 {
         let request = [
             &[0, 0, 0, 3, 0, 0, 0, 1][..], // Produce, version 3, correlation id
             &[0xff; 6],                    // no client id, no transaction, acks=all
@@ -203,7 +214,7 @@ impl TestTopic {
             &[0, 0, 0, 1],                 // one topic
             &sized(self.name.as_bytes())[2..],
             &[0, 0, 0, 1, 0, 0, 0, 0], // one partition: 0
-            &sized(&record_batch(headers, payload)),
+            &sized(&record_batch(key, timestamp, headers, payload)),
         ];
         self.request(&request, 22 + self.name.len()).await
     }
@@ -386,20 +397,44 @@ fn sized(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes(), bytes].concat()
 }
 
-/// Encodes a batch of one small record in Kafka's format 2.
-fn record_batch(headers: &[(&[u8], &[u8])], payload: &[u8]) -> Vec<u8> {
-    let varint = |n: usize| match n * 2 {
-        zigzag @ ..128 => vec![zigzag as u8],
-        zigzag => vec![zigzag as u8 | 0x80, (zigzag >> 7) as u8],
+/// Encodes a batch of one record in Kafka's format 2.
+fn record_batch(
+    key: &[u8],
+    timestamp: i64,
+    headers: &[(Vec<u8>, Vec<u8>)],
+    payload: &[u8],
+) -> Vec<u8> {
+    let varint = |n: usize| {
+        let (mut zigzag, mut bytes) = (n * 2, Vec::new());
+        while zigzag >= 128 {
+            bytes.push(zigzag as u8 | 0x80);
+            zigzag >>= 7;
+        }
+        bytes.push(zigzag as u8);
+        bytes
     };
     let field = |bytes: &[u8]| [&varint(bytes.len()), bytes].concat();
-    // No attributes, no deltas, no key.
-    let mut record = [vec![0, 0, 0, 1], field(payload), varint(headers.len())].concat();
+    // No attributes, no deltas.
+    let mut record = [
+        vec![0; 3],
+        field(key),
+        field(payload),
+        varint(headers.len()),
+    ]
+    .concat();
     for (name, value) in headers {
         record.extend([field(name), field(value)].concat());
     }
-    // No attributes, no timestamps, no producer, one record.
-    let body = [&[0; 6][..], &[0xff; 30], &[0, 0, 0, 1], &field(&record)].concat();
+    let times = timestamp.to_be_bytes().repeat(2);
+    // No attributes, no producer, one record.
+    let body = [
+        &[0; 6][..],
+        &times,
+        &[0xff; 14],
+        &[0, 0, 0, 1],
+        &field(&record),
+    ]
+    .concat();
     let crc32c = !body.iter().fold(!0, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc: u32, _| {
             (crc >> 1) ^ ((crc & 1) * 0x82f6_3b78)

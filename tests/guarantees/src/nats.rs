@@ -186,6 +186,11 @@ impl TestStream {
 
     /// Publishes a message with raw header bytes that no client would write.
     pub async fn publish_bytes(&self, headers: &[u8], body: &[u8]) {
+        self.publish_bytes_to(b"placed", headers, body).await;
+    }
+
+    /// Like [`publish_bytes`](Self::publish_bytes), with raw bytes as the last token of the subject.
+    pub async fn publish_bytes_to(&self, token: &[u8], headers: &[u8], body: &[u8]) {
         let (user, server) = self.url.rsplit_once('@').expect("no user in the url");
         let user = user
             .rsplit_once('/')
@@ -194,9 +199,9 @@ impl TestStream {
         let mut server = TcpStream::connect(server).await.expect("no server");
         let hello = json!({"user": user, "pass": password, "headers": true, "verbose": false});
         let (size, whole) = (headers.len(), headers.len() + body.len());
-        let subject = self.subject();
-        let mut sent = format!("CONNECT {hello}\r\nHPUB {subject} {size} {whole}\r\n").into_bytes();
-        sent.extend([headers, body, b"\r\nPING\r\n"].concat());
+        let mut sent = format!("CONNECT {hello}\r\nHPUB {}.", self.name).into_bytes();
+        let sizes = format!(" {size} {whole}\r\n");
+        sent.extend([token, sizes.as_bytes(), headers, body, b"\r\nPING\r\n"].concat());
         server.write_all(&sent).await.expect("not sent");
         let mut lines = BufReader::new(server).lines();
         while let Some(line) = lines.next_line().await.expect("no response") {

@@ -235,7 +235,7 @@ pub async fn put_user(name: &str, password: &str, write: &str) {
 }
 
 /// Sends a request to the management API, and returns the response body.
-async fn management(method: &str, path: &str, body: &str) -> String {
+pub async fn management(method: &str, path: &str, body: &str) -> String {
     let url = environment("RABBITMQ_MANAGEMENT_URL");
     let rest = url.strip_prefix("http://").expect("not http");
     let (user, host) = rest.rsplit_once('@').expect("no user");

@@ -261,7 +261,8 @@ fn copy(record: &BorrowedMessage<'_>, options: &Options) -> Record {
     let is_skipped = options.skips_null_bodies && record.payload().is_none();
     Record {
         offset: record.offset(),
-        timestamp: record.timestamp().to_millis(),
+        // The broker's search by time ignores a negative one, so the check before an open could not explain a refusal.
+        timestamp: record.timestamp().to_millis().filter(|time| *time >= 0),
         envelope: (!is_skipped).then(|| message::envelope(record, options.ordered_by)),
     }
 }

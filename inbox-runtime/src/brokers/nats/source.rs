@@ -99,7 +99,8 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 ///
 /// The NATS client only accepts UTF-8 headers with valid names, and it trims their values. A message with any other
 /// header breaks the connection once, so all messages in flight are redelivered. The source then fetches that message
-/// through the JSON API and delivers it with its raw headers.
+/// through the JSON API and delivers it with its raw headers, which needs permission for `STREAM.MSG.GET`. The same
+/// applies to a subject with invalid UTF-8 or whitespace. A carriage return inside a value becomes a space.
 #[derive(Debug, Clone)]
 pub struct JetStreamSource {
     broker: Nats,

@@ -1,8 +1,8 @@
 //! Recovers messages that the client cannot parse.
 //!
-//! The server stores any bytes as headers, but invalid headers make the client drop its connection on every delivery.
-//! After a lost connection, the source therefore reads the unacked messages through the JSON API, which returns headers
-//! as Base64, and delivers the invalid ones itself.
+//! The server stores almost any bytes as headers and subjects, but some make async-nats 0.53 drop its connection on
+//! every delivery. After a lost connection, the source therefore reads the unacked messages through the JSON API, which
+//! returns headers as Base64, and delivers the invalid ones itself.
 
 use async_nats::header::HeaderName;
 use async_nats::{StatusCode, Subject};
@@ -16,8 +16,9 @@ use super::connection::{ApiError, Connection, ConsumerId};
 use super::message;
 use crate::log_limit::log_limited;
 
-/// Only the oldest unacked messages are scanned. An unreadable one is never acked, so it ends up among them.
-const MAX_SCANNED: usize = 100;
+/// Only the oldest unacked messages are scanned: one prefetch, and this many more. An unreadable one is never acked, so
+/// it ends up among them, but it can break the connection before any of those that arrive with it are acked.
+const SCAN_MARGIN: usize = 100;
 
 #[derive(Debug)]
 pub(super) struct Unreadable {
@@ -45,7 +46,7 @@ pub(super) async fn find(
             stream,
             consumer,
             messages = found.len(),
-            "the connection was lost because the NATS client cannot parse the headers of some messages"
+            "the connection was lost because the NATS client cannot parse some messages"
         );
     }
     found
@@ -67,7 +68,7 @@ async fn scan(
     let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or(0);
     for filter in filters(&info["config"]) {
         let mut next = floor + 1;
-        for _ in 0..MAX_SCANNED {
+        for _ in 0..limit.saturating_add(SCAN_MARGIN) {
             let query = json!({"seq": next, "next_by_subj": filter});
             let response = connection
                 .request(&format!("STREAM.MSG.GET.{stream}"), Some(&query))
@@ -123,7 +124,9 @@ fn envelope(stored: &Value) -> Option<Envelope> {
     };
     let headers = bytes("hdrs")?;
     let subject = stored["subject"].as_str().unwrap_or_default();
-    if is_readable(&headers) && !subject.contains(char::REPLACEMENT_CHARACTER) {
+    // If a message has headers, the client splits its subject at any Unicode whitespace, such as a no-break space.
+    let is_split = !headers.is_empty() && subject.split_whitespace().count() != 1;
+    if is_readable(&headers) && !is_split && !subject.contains(char::REPLACEMENT_CHARACTER) {
         return None;
     }
     Some(message::envelope(subject, bytes("data")?, read(&headers)))
@@ -216,7 +219,7 @@ mod tests {
         fn any_headers_are_left_to_the_client_or_recovered(
             headers in damaged(Just("NATS/1.0 503 gone\r\nNats-Msg-Id: 1\r\nce-type: a\r\n b\r\n\r\n")),
         ) {
-            match envelope(&json!({"hdrs": BASE64_STANDARD.encode(&headers), "data": "e30="})) {
+            match envelope(&json!({"subject": "a", "hdrs": BASE64_STANDARD.encode(&headers), "data": "e30="})) {
                 Some(recovered) => prop_assert_eq!(recovered.payload, "{}"),
                 None => prop_assert!(str::from_utf8(&headers).is_ok()),
             }

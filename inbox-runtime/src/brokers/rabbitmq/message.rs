@@ -12,9 +12,6 @@ use serde_json::Value;
 
 use super::amqp::short;
 
-/// Deeper nesting becomes `null`: headers are untrusted.
-const MAX_DEPTH: usize = 64;
-
 /// The delivery mode of a message that the server writes to disk.
 const PERSISTENT: u8 = 2;
 
@@ -135,7 +132,7 @@ fn header(value: &AMQPValue) -> Option<Bytes> {
         AMQPValue::Double(number) => number.to_string(),
         AMQPValue::DecimalValue(number) => decimal(*number),
         AMQPValue::Timestamp(seconds) => seconds.to_string(),
-        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => json(value, MAX_DEPTH).to_string(),
+        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => json(value).to_string(),
         number => integer(number)?.to_string(),
     };
     Some(text.into())
@@ -151,23 +148,19 @@ fn decimal(number: DecimalValue) -> String {
     format!("{whole}.{fraction}")
 }
 
-fn json(value: &AMQPValue, depth: usize) -> Value {
+/// Converts a value recursively. The client's parser limits its depth.
+fn json(value: &AMQPValue) -> Value {
     let bytes = |bytes: &[u8]| match std::str::from_utf8(bytes) {
         Ok(text) => Value::from(text),
         // An array of numbers is lossless.
         Err(_) => Value::from(bytes),
     };
     match value {
-        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) if depth == 0 => Value::Null,
-        AMQPValue::FieldArray(values) => values
-            .as_slice()
-            .iter()
-            .map(|value| json(value, depth - 1))
-            .collect(),
+        AMQPValue::FieldArray(values) => values.as_slice().iter().map(json).collect(),
         AMQPValue::FieldTable(table) => table
             .inner()
             .iter()
-            .map(|(name, value)| (name.as_str().to_owned(), json(value, depth - 1)))
+            .map(|(name, value)| (name.as_str().to_owned(), json(value)))
             .collect(),
         AMQPValue::Void => Value::Null,
         AMQPValue::Boolean(switch) => Value::from(*switch),
@@ -254,7 +247,6 @@ pub(super) fn properties(envelope: &Envelope) -> Result<(BasicProperties, usize)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use lapin::types::FieldArray;
 
     fn shown(value: &AMQPValue) -> String {
         let bytes = header(value).unwrap();
@@ -358,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_values_are_json_and_bounded() {
+    fn nested_values_are_json() {
         let mut table = FieldTable::default();
         table.insert("n".into(), AMQPValue::LongInt(1));
         table.insert("f".into(), AMQPValue::Float(0.1));
@@ -370,11 +362,6 @@ mod tests {
             shown(&AMQPValue::FieldTable(table)),
             r#"{"f":0.1,"n":1,"nan":null,"none":null,"raw":[255],"text":"a\"b"}"#
         );
-        let mut deep = AMQPValue::LongInt(1);
-        for _ in 0..1000 {
-            deep = AMQPValue::FieldArray(FieldArray::from(vec![deep]));
-        }
-        assert!(shown(&deep).len() < 1000);
     }
 
     #[test]

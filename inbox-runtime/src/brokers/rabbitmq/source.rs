@@ -50,9 +50,10 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// timestamp that is too large to be a time in seconds becomes `amqp-timestamp`. Producers can set these headers
 /// themselves, so do not use `amqp-user-id` for authentication.
 ///
-/// Properties and header names must be UTF-8. An invalid `message-id` is replaced with U+0000 characters and rejected
-/// as an id. In other invalid text, `?` replaces each non-ASCII byte. Header values that are nested more than 64 levels
-/// deep arrive as raw bytes.
+/// Routing keys, properties and header names must be UTF-8. An invalid `message-id` is replaced with U+0000 characters
+/// and rejected as an id. In other invalid text, `?` replaces each non-ASCII byte. Header values that are nested more
+/// than 64 levels deep arrive as raw bytes. The client cannot receive more than 16 MiB of headers, so do not configure
+/// the server to accept that much.
 ///
 /// # Retries
 ///

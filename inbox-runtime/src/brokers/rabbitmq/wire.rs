@@ -1,8 +1,8 @@
-//! Sanitizes incoming header frames before the AMQP client parses them.
+//! Sanitizes incoming frames before the AMQP client parses them.
 //!
-//! A header nested a thousand levels deep (ten kilobytes) overflows the client's stack and aborts the process; a
-//! property or header name that is not UTF-8 ends the connection. Both repeat with every redelivery, so one message
-//! would stop the queue. All other bytes pass unchanged.
+//! lapin 4.13 ends the connection if a routing key, property or header name is not UTF-8, or if the headers are too
+//! deeply nested. That repeats with every redelivery, so one message would stop the queue. All other bytes pass
+//! unchanged.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,10 +16,14 @@ use async_rs::{Runtime, Tokio};
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::stream::Stream;
 
-/// Arrays and tables nested deeper than this reach the client as raw bytes.
+/// Arrays and tables nested deeper than this reach the client as raw bytes. This is the limit of lapin 4.13.
 const MAX_DEPTH: usize = 64;
 
+/// The class and method of `basic.deliver`.
+const DELIVER: [u8; 4] = [0, 60, 0, 60];
+
 const FRAME_HEAD: usize = 7;
+const METHOD_FRAME: u8 = 1;
 const HEADER_FRAME: u8 = 2;
 
 pub(super) type GuardedRuntime = Runtime<RuntimeParts<Tokio, GuardedReactor>>;
@@ -68,7 +72,7 @@ impl Reactor for GuardedReactor {
     }
 }
 
-/// A stream whose incoming header frames are sanitized.
+/// A stream whose incoming frames are sanitized.
 pub(super) struct Guarded<S> {
     stream: S,
     frames: Frames,
@@ -124,10 +128,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
     }
 }
 
-/// Tracks frame boundaries. Only header frames are buffered whole, and they keep their length.
+/// Tracks frame boundaries. Only method and header frames are buffered whole, and they keep their length.
 #[derive(Default)]
 struct Frames {
-    /// `consumed..ready` may be read; the rest is an incomplete frame head or header frame.
+    /// `consumed..ready` may be read; the rest is an incomplete frame.
     bytes: Vec<u8>,
     consumed: usize,
     ready: usize,
@@ -167,16 +171,22 @@ impl Frames {
             };
             let payload = u32::from_be_bytes([a, b, c, d]) as usize;
             let frame = FRAME_HEAD + payload + 1;
-            if kind == HEADER_FRAME {
-                if waiting < frame {
-                    return;
-                }
-                let start = self.ready + FRAME_HEAD;
-                sanitize(&mut self.bytes[start..start + payload]);
-                self.ready += frame;
-            } else {
+            if !matches!(kind, METHOD_FRAME | HEADER_FRAME) {
                 self.passing = frame;
+                continue;
             }
+            if waiting < frame {
+                return;
+            }
+            let start = self.ready + FRAME_HEAD;
+            let end = start + payload;
+            // A malformed frame is left to the client.
+            let mut rest = Cursor(&mut self.bytes[start..end]);
+            let _ = match kind {
+                METHOD_FRAME => sanitize_delivery(&mut rest),
+                _ => sanitize_properties(&mut rest),
+            };
+            self.ready += frame;
         }
     }
 }
@@ -207,10 +217,15 @@ const PROPERTIES: [Property; 14] = [
     Property::Text,
 ];
 
-/// Sanitizes a header frame's payload in place. A malformed one is left to the client.
-fn sanitize(payload: &mut [u8]) {
-    let mut rest = Cursor(payload);
-    let _ = sanitize_properties(&mut rest);
+fn sanitize_delivery(rest: &mut Cursor<'_>) -> Option<()> {
+    if *rest.bytes(DELIVER.len())? == DELIVER {
+        let _consumer_tag = rest.short()?;
+        let _delivery_tag_and_redelivered = rest.bytes(9)?;
+        let (exchange, routing_key) = (rest.short()?, rest.short()?);
+        sanitize_text(exchange);
+        sanitize_text(routing_key);
+    }
+    Some(())
 }
 
 fn sanitize_properties(rest: &mut Cursor<'_>) -> Option<()> {
@@ -408,7 +423,7 @@ mod tests {
         assert_eq!(different, [(0xFF, b'?'), (b'A', b'x')]);
     }
 
-    /// Generates field values of every type, some nested deeply enough to overflow the client's stack.
+    /// Generates field values of every type, some nested more deeply than the client allows.
     fn values() -> impl Strategy<Value = Vec<u8>> {
         let tagged = |kind: u8, value: &[u8]| [&[kind], value].concat();
         let sizes = select(&[

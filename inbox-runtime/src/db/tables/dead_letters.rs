@@ -17,7 +17,7 @@ use crate::db::values::dead_letter::{
     DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
     StoredDeadLetter, cause,
 };
-use crate::db::values::failure_text::storable;
+use crate::db::values::failure_text::storable_id;
 use crate::db::values::row_id::DeadLetterId;
 use crate::db::values::tenant::without_tenant;
 
@@ -81,7 +81,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .dead_letter
             .fill(&[("reopens", reopens)]);
         let stored = Query::<Db>::new(insert)
-            .id(letter.id.map(|id| storable(id.encoded().into())).as_deref())
+            .id(letter.id.map(|id| storable_id(id.encoded())).as_deref())
             .id(letter.consumer)
             .bytes(&letter.entry_key())
             .text(letter.source)

@@ -10,7 +10,7 @@ use super::erase::HAS_PAYLOAD;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
 use crate::db::values::dead_letter::DeadLetter;
-use crate::db::values::failure_text::storable;
+use crate::db::values::failure_text::storable_id;
 
 /// COALESCE keeps a lookup away from the purge's index, which looks empty to the planner until the next ANALYZE.
 const IS_DISCARDED: &str = "COALESCE(discarded_at IS NOT NULL, FALSE)";
@@ -37,7 +37,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         letter: &DeadLetter<'_>,
         retries_vary: bool,
     ) -> sqlx::Result<bool> {
-        let Some(id) = letter.id.map(|id| storable(id.encoded().into())) else {
+        let Some(id) = letter.id.map(|id| storable_id(id.encoded())) else {
             return Ok(false);
         };
         // If an entry was replayed before its discard, this may be the replayed message, which is the only copy.

@@ -22,13 +22,7 @@ impl FailureText {
     /// Escapes and truncates `text`.
     #[must_use]
     pub fn new(text: impl fmt::Display) -> Self {
-        let mut text = text.to_string().replace('\0', "\\0");
-        if text.len() > Self::MAX_BYTES {
-            let full = text.len();
-            text.truncate(text.floor_char_boundary(Self::MAX_BYTES));
-            text.push_str(&format!("... [truncated, {full} bytes total]"));
-        }
-        Self(text)
+        Self(escaped(&text.to_string(), Self::MAX_BYTES))
     }
 
     /// Formats an error with its whole `source()` chain.
@@ -51,6 +45,22 @@ pub(in crate::db) fn storable(text: Cow<'_, str>) -> Cow<'_, str> {
     } else {
         Cow::Owned(FailureText::new(text).as_str().to_owned())
     }
+}
+
+/// Returns the id of a dead letter as it is stored. A valid id is unchanged, but an invalid one can have any length,
+/// and PostgreSQL rejects an index entry above 2,704 bytes.
+pub(in crate::db) fn storable_id(id: &str) -> String {
+    escaped(id, 2000)
+}
+
+fn escaped(text: &str, max_bytes: usize) -> String {
+    let mut text = text.replace('\0', "\\0");
+    if text.len() > max_bytes {
+        let full = text.len();
+        text.truncate(text.floor_char_boundary(max_bytes));
+        text.push_str(&format!("... [truncated, {full} bytes total]"));
+    }
+    text
 }
 
 #[cfg(test)]

@@ -547,7 +547,13 @@ async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
         (b"id", b"m-1"),
         (b"message-type", b"OrderPlaced"),
     ];
-    assert_eq!(topic.publish_raw(&headers, &order("m-1").payload).await, 0);
+    let headers = headers.map(|(name, value)| (name.to_vec(), value.to_vec()));
+    assert_eq!(
+        topic
+            .publish_raw(b"", -1, &headers, &order("m-1").payload)
+            .await,
+        0
+    );
     topic.publish(order("m-2")).await;
     let (builder, _) = inbox(&sandbox, &Runs::new(), topic.source());
     let running = builder.start().await;

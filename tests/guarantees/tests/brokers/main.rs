@@ -25,6 +25,7 @@ mod surroundings;
 mod webhooks;
 
 mod slow {
+    mod any_message;
     mod senders;
     mod sentinel;
     mod tls;

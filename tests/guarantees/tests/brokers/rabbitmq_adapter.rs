@@ -189,6 +189,15 @@ fn id(delivery: &Delivery) -> &str {
 
 /// Publishes a message with raw property bytes that no AMQP client would write.
 fn publish_raw(queue: &str, flags: u16, properties: &[u8]) {
+    publish_raw_to(("", queue.as_bytes()), flags, properties, b"x");
+}
+
+pub(super) fn publish_raw_to(
+    (exchange, key): (&str, &[u8]),
+    flags: u16,
+    properties: &[u8],
+    body: &[u8],
+) {
     let short = |bytes: &[u8]| [&[u8::try_from(bytes.len()).unwrap()], bytes].concat();
     let frame = |kind: u8, channel: u8, payload: &[u8]| {
         let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
@@ -226,9 +235,10 @@ fn publish_raw(queue: &str, flags: u16, properties: &[u8]) {
     assert_eq!(answer(&[tune, open].concat()), (10, 41));
     assert_eq!(answer(&method(1, 20, 10, &[0])), (20, 11));
     assert_eq!(answer(&method(1, 85, 10, &[0])), (85, 11));
-    let publish = [&[0, 0, 0], &short(queue.as_bytes())[..], &[0]].concat();
+    let publish = [&[0, 0], &short(exchange.as_bytes())[..], &short(key), &[0]].concat();
     let header = [
-        &[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..],
+        &[0, 60, 0, 0][..],
+        &(body.len() as u64).to_be_bytes(),
         &flags.to_be_bytes(),
         properties,
     ]
@@ -236,7 +246,7 @@ fn publish_raw(queue: &str, flags: u16, properties: &[u8]) {
     let message = [
         method(1, 60, 40, &publish),
         frame(2, 1, &header),
-        frame(3, 1, b"x"),
+        frame(3, 1, body),
     ]
     .concat();
     assert_eq!(answer(&message), (60, 80), "the server confirms");
@@ -520,6 +530,16 @@ async fn no_message_is_too_odd_to_be_delivered() {
     drop(assignment);
     server.until_counts(&queue, (0, 0)).await;
     server.delete(&queue).await;
+}
+
+#[tokio::test]
+async fn a_property_that_the_client_cannot_send_is_invalid_and_no_outage() {
+    let message = Envelope::new("{}").correlation_id("a\0b");
+    let published = broker().publisher().publish("nowhere", &message).await;
+    assert!(
+        matches!(published, Err(PublishError::Invalid { .. })),
+        "{published:?}"
+    );
 }
 
 #[tokio::test]
