@@ -214,6 +214,10 @@ pub trait Source: Send + Sync + 'static {
     /// missing, and the broker's commands that set a position. The inbox then raises an alert and keeps the source
     /// closed, because the claims of such messages may have been purged. A position that exists is always accepted.
     ///
+    /// Put a placeholder into those commands, never a position or a time: the purge continues while the alert waits for
+    /// an operator. The inbox calls this method twice before each open: with the current time, to find out whether it
+    /// must read the progress of the purge, and then with the actual cutoff.
+    ///
     /// Defaults to `None`, which is right for a queue. This method must not create a position.
     ///
     /// # Errors

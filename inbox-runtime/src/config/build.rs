@@ -121,6 +121,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             )],
         },
     })?;
+    for receiver in &mut inbox.receivers {
+        receiver.checks.apply_records(&records);
+    }
     inbox.dispatcher.apply_records(records, read_at);
     Ok(inbox)
 }
@@ -230,6 +233,7 @@ fn source_checks<Db: InboxDatabase>(
         stored,
         retention: config.settings.retention.processed,
         wants_whole_history: source.wants_whole_history,
+        watermark: None,
         payload_limit: inspection.map(|inspection| PayloadLimit {
             database: Db::NAME,
             bytes: inspection.max_payload.0,

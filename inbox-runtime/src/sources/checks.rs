@@ -6,7 +6,7 @@ use inbox_core::__internal::HandlerSpec;
 use inbox_core::adapter::{BrokerInfo, Capabilities, ConsumerLimits, Source, SourceError};
 
 use crate::context::Context;
-use crate::db::InboxDatabase;
+use crate::db::{ConsumerRow, InboxDatabase};
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
 use crate::task::timeout;
 use crate::wording::{format_duration, place};
@@ -25,6 +25,8 @@ pub(crate) struct SourceChecks {
     pub(crate) stored: Vec<HandlerSpec>,
     pub(crate) retention: Duration,
     pub(crate) wants_whole_history: bool,
+    /// The latest watermark of the source's consumers, when their records were last read.
+    pub(crate) watermark: Option<SystemTime>,
     /// The largest payload that the database stores, once that is known.
     pub(crate) payload_limit: Option<PayloadLimit>,
     /// The warnings of the last check.
@@ -63,36 +65,57 @@ impl SourceChecks {
         problems
     }
 
+    pub(crate) fn apply_records(&mut self, records: &[ConsumerRow]) {
+        let own = records
+            .iter()
+            .filter(|record| self.specs().any(|spec| spec.consumer == record.name));
+        self.watermark = own.filter_map(|record| record.watermark).max();
+    }
+
     /// Fails if the source would choose a start that reruns messages whose claims may be gone.
     pub(super) async fn check_start<Db: InboxDatabase>(
-        &self,
+        &mut self,
         cx: &Context<Db>,
         source: &dyn Source,
     ) -> Result<(), SourceError> {
         if self.detects_late_messages() {
             return Ok(());
         }
-        let cutoff = SystemTime::now().checked_sub(self.retention);
-        let cutoff = cutoff.unwrap_or(UNIX_EPOCH).max(UNIX_EPOCH);
+        let now = SystemTime::now();
+        // A source that has a position, or nothing to read, opens even while the database is down.
+        if source.old_history(now).await?.is_some() {
+            let records = cx.consumer_records().await.map_err(|error| {
+                SourceError::with_source("the consumer records cannot be read", error)
+            })?;
+            self.apply_records(&records);
+        }
+        let expired = now
+            .checked_sub(self.retention)
+            .unwrap_or(UNIX_EPOCH)
+            .max(UNIX_EPOCH);
+        let (cutoff, limit) = match self.watermark {
+            // A longer retention does not bring back the claims that were purged under a shorter one.
+            Some(watermark) if watermark > expired => {
+                (watermark, "claims that have been purged".to_owned())
+            }
+            _ => (
+                expired,
+                format!("the retention of {}", format_duration(self.retention)),
+            ),
+        };
+        // Every source gets the cutoff, because Kafka also applies it to partitions that appear later.
         let Some(missing) = source.old_history(cutoff).await? else {
             return Ok(());
         };
-        let records = cx.consumer_records().await.map_err(|error| {
-            SourceError::with_source("the consumer records cannot be read", error)
-        })?;
-        let has_purged = records.iter().any(|record| {
-            record.watermark.is_some() && self.specs().any(|spec| spec.consumer == record.name)
-        });
-        let option = match (has_purged, self.wants_whole_history) {
+        let option = match (self.watermark.is_some(), self.wants_whole_history) {
             (false, true) => return Ok(()),
             (false, false) => "; a new service can instead call `SourceConfig::whole_history`",
             (true, true) => "; `whole_history` no longer applies, because claims have been purged",
             (true, false) => "",
         };
         Err(SourceError::new(format!(
-            "it stays closed, because it would start at a message that is older than the retention of {}, and could \
-             process it twice: {missing}{option}",
-            format_duration(self.retention)
+            "it stays closed, because it would start at a message that is older than {limit}, and could process it \
+             twice: {missing}{option}"
         )))
     }
 
@@ -245,6 +268,7 @@ mod tests {
             stored: Vec::new(),
             retention,
             wants_whole_history: false,
+            watermark: None,
             warned: Vec::new(),
             payload_limit: None,
         }

@@ -195,8 +195,8 @@ impl Partition {
         if window.is_chosen_start(offset) && member.options.is_too_old(timestamp) {
             drop(state);
             member.shared.lose(format!(
-                "the Kafka partition `{}/{}` has no valid offset, and starts with a record that is older than the \
-                 retention; set the group's offset",
+                "the Kafka partition `{}/{}` has no valid offset, and starts with a record whose age must be \
+                 checked first",
                 self.topic, self.number
             ));
             None

@@ -33,16 +33,31 @@ pub(super) struct Options {
     pub(super) session_timeout: Duration,
     pub(super) fencing: Fencing,
     pub(super) skipped: Skipped,
-    /// The age of the oldest record at which a partition may start without an offset.
-    pub(super) max_start_age: Option<Duration>,
+    pub(super) checked_start: Option<CheckedStart>,
 }
 
 impl Options {
+    /// Returns `true` if a partition may not start at this record without another check.
     pub(super) fn is_too_old(&self, record_timestamp: Option<i64>) -> bool {
-        let cutoff = self
-            .max_start_age
-            .and_then(|age| SystemTime::now().checked_sub(age));
+        let cutoff = self.checked_start.and_then(CheckedStart::current_cutoff);
         record_timestamp.is_some() && record_timestamp < cutoff.and_then(timestamp)
+    }
+}
+
+/// A check that found no partition that would start before `cutoff`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CheckedStart {
+    pub(super) cutoff: SystemTime,
+    pub(super) at: Instant,
+}
+
+impl CheckedStart {
+    /// Advances the cutoff as the purge does, once the member has had time to join. A watermark may stand still, so a
+    /// record just after it would otherwise pass every check, and then end every assignment.
+    fn current_cutoff(self) -> Option<SystemTime> {
+        const JOIN_TIME: Duration = Duration::from_mins(1);
+        self.cutoff
+            .checked_add(self.at.elapsed().saturating_sub(JOIN_TIME))
     }
 }
 

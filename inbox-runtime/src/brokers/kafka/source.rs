@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::adapter::{
@@ -14,7 +14,7 @@ use inbox_core::{BoxError, Envelope, Place};
 use rdkafka::config::ClientConfig;
 
 use super::broker::{Kafka, Settings, config_error, is_on};
-use super::member::{Fencing, Options};
+use super::member::{CheckedStart, Fencing, Options};
 use super::message::{ID, OrderedBy, PROPERTIES};
 use super::observer::{Group, Observer};
 use super::topic::Topics;
@@ -145,7 +145,7 @@ pub struct KafkaSource {
     fencing: Fencing,
     skipped: Skipped,
     /// Set if the last check found no old history. A topic can be replaced later, so the assignment keeps checking.
-    max_start_age: Arc<Mutex<Option<Duration>>>,
+    checked_start: Arc<Mutex<Option<CheckedStart>>>,
     observer: IdleConnection<Observer>,
 }
 
@@ -181,7 +181,7 @@ impl Kafka {
             max_payload: None,
             fencing: Fencing::default(),
             skipped: Skipped::default(),
-            max_start_age: Arc::default(),
+            checked_start: Arc::default(),
             observer: IdleConnection::new(),
         }
     }
@@ -220,7 +220,7 @@ impl KafkaSource {
         // This is now a different member than the source it was cloned from.
         self.fencing = Fencing::default();
         self.skipped = Skipped::default();
-        self.max_start_age = Arc::default();
+        self.checked_start = Arc::default();
         self
     }
 
@@ -526,7 +526,10 @@ impl Source for KafkaSource {
 
     async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
         let history = self.observe(move |group| group.old_history(cutoff)).await?;
-        *lock(&self.max_start_age) = cutoff.elapsed().ok().filter(|_| history.is_none());
+        *lock(&self.checked_start) = history.is_none().then(|| CheckedStart {
+            cutoff,
+            at: Instant::now(),
+        });
         Ok(history)
     }
 
@@ -544,7 +547,7 @@ impl Source for KafkaSource {
             config,
             token,
             skipped: self.skipped.clone(),
-            max_start_age: *lock(&self.max_start_age),
+            checked_start: *lock(&self.checked_start),
             topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,

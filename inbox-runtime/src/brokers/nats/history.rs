@@ -1,6 +1,6 @@
 //! Finds out whether creating a declared consumer would rerun old messages.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use serde_json::{Value, json};
 
@@ -22,13 +22,9 @@ pub(super) async fn find(
         Err(error) if !error.is(ApiError::NO_CONSUMER) => return Err(error),
         _ => return Ok(None),
     }
-    let cutoff = cutoff
-        .duration_since(UNIX_EPOCH)
-        .ok()
-        .map(|it| it.as_secs());
     let is_old = |time: &Value| {
         let time = time.as_str().and_then(|time| time.parse().ok());
-        time.is_none_or(|time: jiff::Timestamp| u64::try_from(time.as_second()).ok() < cutoff)
+        time.and_then(|time: jiff::Timestamp| SystemTime::try_from(time).ok()) < Some(cutoff)
     };
     let info = connection
         .request(&format!("STREAM.INFO.{stream}"), None)

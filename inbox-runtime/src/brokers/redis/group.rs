@@ -149,9 +149,10 @@ impl Group {
         let older: Vec<Entry> = cmd("XRANGE").arg(range).query_async(conn).await?;
         let Self { stream, name, .. } = self;
         Ok((!older.is_empty()).then(|| {
+            // The purge would overtake any position that we suggest, and the source accepts every group that exists.
             format!(
-                "{self} does not exist; create it with `XGROUP CREATE {stream} {name} {cutoff}` to start within the \
-                 retention, or with the id of the last processed entry, `$` (the end) or `0` (the start) instead"
+                "{self} does not exist; create it with `XGROUP CREATE {stream} {name} START`, where START is the id \
+                 of the last processed entry, `$` (the end) or `0` (the start)"
             )
         }))
     }

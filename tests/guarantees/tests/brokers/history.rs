@@ -59,6 +59,23 @@ async fn assert_closed(sandbox: &Sandbox<Sqlite>, inbox: InboxBuilder<Sqlite>, w
     assert_eq!(sandbox.ledger().await, before);
 }
 
+async fn purge_claims(sandbox: &Sandbox<Sqlite>) {
+    let time = Sqlite::in_seconds(-50 * 24 * 60 * 60);
+    sandbox
+        .run(&format!(
+            "UPDATE inbox_processed_messages SET received_at = {time}"
+        ))
+        .await;
+    let all = inbox_runtime::admin::Filter::new().all_consumers();
+    sandbox
+        .admin()
+        .await
+        .purge(&all, "ada", drop)
+        .await
+        .unwrap();
+    assert_eq!(sandbox.claims_total().await, 0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kafka_group_without_a_valid_offset_waits_until_somebody_sets_one() {
     let (topic, sandbox) = (old_topic().await, Sqlite::fresh(3).await);
@@ -96,7 +113,9 @@ async fn a_kafka_topic_that_is_restored_under_a_running_source_is_not_rerun() {
 async fn a_redis_group_that_somebody_creates_at_the_start_is_consent() {
     let (stream, sandbox) = (old_stream().await, Sqlite::fresh(3).await);
     let running = billing(&sandbox, stream.source()).start().await;
-    until_reported(&running.monitor(), &["XGROUP CREATE"]).await;
+    // The purge would overtake a position in the command before somebody pastes it.
+    let command = format!("`XGROUP CREATE {} billing START`", stream.key);
+    until_reported(&running.monitor(), &[&command]).await;
     assert_eq!(sandbox.ledger_total().await, 0);
     stream.run("XGROUP CREATE $key $group 0").await;
     until_billed(&sandbox, "old").await;
@@ -111,22 +130,43 @@ async fn the_whole_history_is_read_only_until_a_claim_has_been_purged() {
     sandbox.until_count(2, "ledger").await;
     running.stop().await;
 
-    let time = Sqlite::in_seconds(-50 * 24 * 60 * 60);
-    sandbox
-        .run(&format!(
-            "UPDATE inbox_processed_messages SET received_at = {time}"
-        ))
-        .await;
-    let all = inbox_runtime::admin::Filter::new().all_consumers();
-    sandbox
-        .admin()
-        .await
-        .purge(&all, "ada", drop)
-        .await
-        .unwrap();
-    assert_eq!(sandbox.claims_total().await, 0);
+    purge_claims(&sandbox).await;
     stream.run("XGROUP DESTROY $key $group").await;
     assert_closed(&sandbox, inbox(), &["no longer applies"]).await;
+}
+
+/// Bills the old and the new message, and purges their claims.
+async fn purged_after(source: impl Source) -> Sandbox<Sqlite> {
+    let sandbox = Sqlite::fresh(3).await;
+    let running = billing(&sandbox, with_window(source).whole_history())
+        .start()
+        .await;
+    sandbox.until_count(2, "ledger").await;
+    running.stop().await;
+    purge_claims(&sandbox).await;
+    sandbox
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_longer_retention_does_not_rerun_redis_entries_whose_claims_were_purged() {
+    let stream = old_stream().await;
+    let sandbox = purged_after(stream.source()).await;
+    stream.run("XGROUP DESTROY $key $group").await;
+    let inbox = billing(&sandbox, stream.source()).retention(90 * DAY);
+    assert_closed(&sandbox, inbox, &["XGROUP CREATE", "have been purged"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_longer_retention_does_not_rerun_records_that_reach_an_open_kafka_source() {
+    let sandbox = purged_after(old_topic().await.source()).await;
+    let topic = TestTopic::on(&environment("KAFKA_BROKERS"), 1, &[("retention.ms", "-1")]).await;
+    let inbox = billing(&sandbox, with_window(topic.source())).retention(90 * DAY);
+    let running = inbox.start().await;
+    topic.until_members(1).await;
+    publish_old(&topic).await;
+    until_reported(&running.monitor(), &["--reset-offsets"]).await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger_rows("old").await, 1);
 }
 
 #[inbox_handler(consumer = "billing", created_at = "header:created-at")]

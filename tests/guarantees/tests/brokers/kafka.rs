@@ -938,6 +938,8 @@ mod slow {
         let (admin, app) = (server.url("POSTGRES_ADMIN_URL"), server.url("POSTGRES_URL"));
         let sandbox = Sandbox::on_server(&admin, &app, 5).await;
         let topic = TestTopic::new(2).await;
+        // Without offsets, the source would need the database to check its start.
+        topic.set_back().await;
         let (builder, record) = inbox(&sandbox, &Runs::new(), topic.source());
         let built = builder.concurrency(2).prefetch(10).build().await.unwrap();
         tokio::task::block_in_place(|| server.stop());
