@@ -9,7 +9,6 @@ use inbox_core::adapter::SourceError;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use rdkafka::metadata::MetadataPartition;
 
 use super::broker::{brokers, connect_error, consumer};
 use super::context::Client;
@@ -214,13 +213,14 @@ pub(super) const fn is_unreadable(error: &KafkaError) -> bool {
     )
 }
 
-/// Checks that the brokers respond, and that the topic exists and is accessible. Returns its partitions.
+/// Checks that the brokers respond, and that the topic exists and is accessible. Returns the number of each partition,
+/// and whether it has a leader.
 pub(super) fn check_topic(
     config: &ClientConfig,
     client: &Client,
     topic: &str,
     timeout: Duration,
-) -> Result<Vec<i32>, SourceError> {
+) -> Result<Vec<(i32, bool)>, SourceError> {
     let metadata = client
         .fetch_metadata(Some(topic), timeout)
         .map_err(|error| connect_error(config, client, &error))?;
@@ -230,7 +230,7 @@ pub(super) fn check_topic(
                 return Ok(found
                     .partitions()
                     .iter()
-                    .map(MetadataPartition::id)
+                    .map(|partition| (partition.id(), partition.leader() >= 0))
                     .collect());
             }
             Some(error) => Code::from(error),

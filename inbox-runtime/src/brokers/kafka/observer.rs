@@ -101,42 +101,77 @@ struct Position {
     committed: Option<i64>,
 }
 
+/// The partitions of a source's topics. Only those with a leader can report their offsets.
+#[derive(Default)]
+struct Partitions {
+    available: TopicPartitionList,
+    /// The name of a partition that has no leader, if there is one.
+    leaderless: Option<String>,
+}
+
+impl Partitions {
+    fn require_all(&self) -> Result<(), SourceError> {
+        match &self.leaderless {
+            Some(name) => Err(SourceError::new(format!(
+                "the partition `{name}` has no leader"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
 impl Group {
     pub(super) fn lag(&self) -> Result<u64, BoxError> {
-        let lags = self.positions(&self.partitions()?)?.into_iter().map(|it| {
-            // The group reads from the start if it has no offset, or if retention has passed it.
-            let next = it.committed.unwrap_or(it.start).max(it.start);
-            u64::try_from(it.end - next).unwrap_or(0)
-        });
+        let partitions = self.partitions()?;
+        partitions.require_all()?;
+        let lags = self
+            .positions(&partitions.available)?
+            .into_iter()
+            .map(|it| {
+                // The group reads from the start if it has no offset, or if retention has passed it.
+                let next = it.committed.unwrap_or(it.start).max(it.start);
+                u64::try_from(it.end - next).unwrap_or(0)
+            });
         Ok(lags.sum())
     }
 
     /// Returns the gaps of a group without members. A member may have fetched the records before they were deleted.
     pub(super) fn gaps(&self) -> Result<Vec<Gap>, BoxError> {
-        let gaps = Vec::from_iter(self.positions(&self.partitions()?)?.into_iter().filter_map(
-            |it| {
-                deleted(
-                    self.name(),
-                    &it.topic,
-                    it.partition,
-                    it.committed?,
-                    it.start,
-                )
-            },
-        ));
-        if gaps.is_empty() {
+        let partitions = self.partitions()?;
+        let gaps = Vec::from_iter(
+            self.positions(&partitions.available)?
+                .into_iter()
+                .filter_map(|it| {
+                    deleted(
+                        self.name(),
+                        &it.topic,
+                        it.partition,
+                        it.committed?,
+                        it.start,
+                    )
+                }),
+        );
+        if !gaps.is_empty() && !self.has_members()? {
             return Ok(gaps);
         }
+        partitions.require_all()?;
+        Ok(Vec::new())
+    }
+
+    fn has_members(&self) -> KafkaResult<bool> {
         let found = self.client.fetch_group_list(Some(self.name()), TIMEOUT)?;
         let is_active = |state| !matches!(state, "Empty" | "Dead");
-        let has_members = found.groups().iter().any(|group| is_active(group.state()));
-        Ok(if has_members { Vec::new() } else { gaps })
+        Ok(found.groups().iter().any(|group| is_active(group.state())))
     }
 
     /// Describes how to set the offsets of the partitions that have none, and begin with a record from before `cutoff`.
     pub(super) fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, BoxError> {
-        let all = self.partitions()?;
+        // A partition without a leader delivers nothing. When it returns, the fetcher checks its first record.
+        let all = self.partitions()?.available;
         let positions = self.positions(&all)?;
+        if positions.is_empty() {
+            return Ok(None);
+        }
         // The ends are read again, because a busy member may have committed beyond them in the meantime.
         let ends = self.offsets_at(&all, Offset::End)?;
         let mut partitions = TopicPartitionList::new();
@@ -178,17 +213,24 @@ impl Group {
         self.config.get("group.id").unwrap_or_default()
     }
 
-    fn partitions(&self) -> Result<TopicPartitionList, SourceError> {
-        let mut partitions = TopicPartitionList::new();
+    fn partitions(&self) -> Result<Partitions, SourceError> {
+        let mut partitions = Partitions::default();
         for topic in &self.topics {
-            for partition in check_topic(&self.config, &self.client, topic, TIMEOUT)? {
-                partitions.add_partition(topic, partition);
+            for (number, has_leader) in check_topic(&self.config, &self.client, topic, TIMEOUT)? {
+                if has_leader {
+                    partitions.available.add_partition(topic, number);
+                } else {
+                    partitions.leaderless = Some(format!("{topic}/{number}"));
+                }
             }
         }
         Ok(partitions)
     }
 
     fn positions(&self, partitions: &TopicPartitionList) -> Result<Vec<Position>, BoxError> {
+        if partitions.count() == 0 {
+            return Ok(Vec::new());
+        }
         // The commits come last, so that records that are processed between the requests are neither lag nor a gap.
         let ends = self.offsets_at(partitions, Offset::End)?;
         let starts = self.offsets_at(partitions, Offset::Beginning)?;

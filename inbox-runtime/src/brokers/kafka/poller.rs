@@ -134,7 +134,7 @@ impl Poller {
             let inherited = committed
                 .as_ref()
                 .and_then(|committed| committed.find_partition(topic, partition))
-                .map_or(Inherited::Unknown, |entry| inherited(&entry));
+                .map_or(Inherited::Unread, |entry| inherited(&entry));
             self.fetcher.add(&self.member, topic, partition, inherited);
             tracing::debug!(topic, partition, ?inherited, "a partition was assigned");
         }
@@ -252,6 +252,6 @@ fn inherited(entry: &TopicPartitionListElem<'_>) -> Inherited {
         (Ok(()), Offset::Offset(offset)) => Checkpoint::of(offset, entry.metadata())
             .map_or(Inherited::Unknown, Inherited::Checkpoint),
         (Ok(()), Offset::Invalid) => Inherited::Nothing,
-        _ => Inherited::Unknown,
+        _ => Inherited::Unread,
     }
 }

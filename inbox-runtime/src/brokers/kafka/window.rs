@@ -42,6 +42,8 @@ pub(super) enum Inherited {
     Checkpoint(Checkpoint),
     /// Offsets that were set by hand, or by another program.
     Unknown,
+    /// The request for the commit failed, so there may be none.
+    Unread,
 }
 
 /// The offsets of one partition. Each assignment of it gets a new window, so that stale acks cannot be committed.
@@ -128,7 +130,7 @@ impl Window {
     /// Whether the client has chosen to start at a fetched record, because no offset led to it.
     pub(super) fn is_chosen_start(&self, offset: i64) -> bool {
         let lacks_offset = match self.inherited {
-            Inherited::Nothing => true,
+            Inherited::Nothing | Inherited::Unread => true,
             Inherited::Checkpoint(checkpoint) => offset < checkpoint.offset,
             Inherited::Unknown => false,
         };
@@ -254,7 +256,9 @@ impl Window {
             Inherited::Nothing => first,
             // Otherwise the log was truncated or recreated.
             Inherited::Checkpoint(checkpoint) if checkpoint.offset <= first => checkpoint.started,
-            Inherited::Checkpoint(_) | Inherited::Unknown => first + self.prefetch,
+            Inherited::Checkpoint(_) | Inherited::Unknown | Inherited::Unread => {
+                first + self.prefetch
+            }
         }
     }
 

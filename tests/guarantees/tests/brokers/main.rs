@@ -26,6 +26,7 @@ mod webhooks;
 
 mod slow {
     mod any_message;
+    mod leaderless;
     mod senders;
     mod sentinel;
     mod tls;

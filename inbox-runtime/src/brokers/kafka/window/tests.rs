@@ -182,6 +182,15 @@ fn only_records_that_may_have_started_are_in_doubt_after_a_crash() {
 }
 
 #[test]
+fn a_start_is_checked_unless_a_commit_is_known_to_exist() {
+    let inherited = [Inherited::Nothing, Inherited::Unread, Inherited::Unknown];
+    assert_eq!(
+        inherited.map(|it| begin(it).is_chosen_start(0)),
+        [true, true, false]
+    );
+}
+
+#[test]
 fn a_clean_stop_leaves_no_record_in_doubt() {
     let mut window = window(10..14);
     window.settle(10, Disposition::Ack);
