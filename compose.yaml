@@ -174,6 +174,7 @@ configs:
           users: [
               { user: inbox, password: inbox }
               { user: reader, password: reader, permissions: { publish: { deny: "$$JS.API.STREAM.>" } } }
+              { user: billing, password: billing, permissions: { subscribe: "_INBOX_billing.>" } }
               { user: stranger, password: stranger, permissions: { publish: { deny: "$$JS.API.CONSUMER.MSG.NEXT.>" } } }
           ]
       }

@@ -40,6 +40,7 @@ pub struct Nats {
     pub(super) locator: Locator,
     connection_name: Option<String>,
     domain: Option<String>,
+    reply_prefix: String,
 }
 
 impl Nats {
@@ -90,6 +91,7 @@ impl Nats {
             locator,
             connection_name: None,
             domain: None,
+            reply_prefix: "_INBOX".to_owned(),
         }
     }
 
@@ -123,6 +125,24 @@ impl Nats {
         self
     }
 
+    /// Sets the prefix of the subjects on which sources and publishers receive replies. Defaults to `_INBOX`.
+    ///
+    /// Set this if the user may subscribe only to its own subjects. Other NATS clients call it the *inbox prefix*. It
+    /// must be a subject without wildcards, or [`InboxBuilder::build`](crate::InboxBuilder::build) fails.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::nats::Nats;
+    /// // The user may subscribe to `_INBOX_billing.>`.
+    /// let broker = Nats::new("nats://billing:secret@localhost").reply_prefix("_INBOX_billing");
+    /// ```
+    #[must_use]
+    pub fn reply_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.reply_prefix = prefix.into();
+        self
+    }
+
     /// Returns the settings that determine which stream a name refers to.
     pub(super) fn account(&self) -> impl Hash {
         (&self.locator, &self.domain)
@@ -137,6 +157,14 @@ impl Nats {
         {
             problems.push(format!(
                 "`{domain}` is not a valid JetStream domain name; change it in `Nats::domain`"
+            ));
+        }
+        let is_reserved = |c: char| "*>".contains(c) || c.is_whitespace() || c.is_control();
+        let prefix = &self.reply_prefix;
+        if prefix.contains(is_reserved) || prefix.split('.').any(str::is_empty) {
+            problems.push(format!(
+                "`{prefix}` is not a valid reply prefix; pass a subject without wildcards or a final dot to \
+                 `Nats::reply_prefix`, such as `_INBOX_billing`"
             ));
         }
         problems
@@ -212,6 +240,7 @@ impl Nats {
         let mut options = options
             .connection_timeout(CONNECT_TIMEOUT.min(share))
             .request_timeout(Some(REQUEST_TIMEOUT))
+            .custom_inbox_prefix(&self.reply_prefix)
             .retain_servers_order()
             .ignore_discovered_servers()
             .max_reconnects(addresses.len())
@@ -374,6 +403,16 @@ mod tests {
         let said = error.to_string();
         assert!(said.contains("use the `tls://` scheme"), "{said}");
         server.await.unwrap();
+    }
+
+    #[test]
+    fn a_reply_prefix_is_a_subject_without_wildcards() {
+        let problems = |prefix| Nats::new("nats://h").reply_prefix(prefix).problems().len();
+        assert_eq!(["_INBOX_a", "_INBOX.a/b"].map(problems), [0; 2]);
+        assert_eq!(
+            ["", "a.", "a.>", "*.a", "a b", "a\r\n"].map(problems),
+            [1; 6]
+        );
     }
 
     #[test]

@@ -23,7 +23,13 @@ pub(super) struct LastError(watch::Sender<String>);
 impl LastError {
     pub(super) fn record(&self, event: &Event) {
         if let Event::ServerError(error) = event {
-            self.0.send_replace(format!(" (server error: {error})"));
+            // The adapter subscribes to nothing but replies.
+            let remedy = match error.to_string().contains("Violation for Subscription") {
+                true => "; set `Nats::reply_prefix` to a prefix that the user may subscribe to",
+                false => "",
+            };
+            self.0
+                .send_replace(format!(" (server error: {error}{remedy})"));
         }
     }
 

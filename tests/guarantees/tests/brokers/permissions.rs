@@ -165,3 +165,36 @@ async fn redis_waits_on_an_empty_stream_with_only_the_documented_permissions() {
     let delivery = assignment.deliveries.next().await.unwrap().unwrap();
     assert_eq!(delivery.envelope.id.as_deref(), Some("m-1"));
 }
+
+mod slow {
+    use inbox_guarantees::servers::OwnServer;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn nats_consumes_and_publishes_with_only_a_private_reply_prefix() {
+        let server = OwnServer::start("nats");
+        let url = server.url("NATS_URL");
+        let stream = nats::TestStream::on(&url, json!({}), json!({})).await;
+        let broker = Nats::new(Endpoint::new(url).user("billing", "billing"));
+        let denied = broker.publisher().confirm_timeout(Duration::from_secs(1));
+        eventually("the error names the option", || async {
+            let published = denied.publish(&stream.subject(), &order("m-1")).await;
+            format!("{published:?}").contains("Nats::reply_prefix")
+        })
+        .await;
+
+        let broker = broker.reply_prefix("_INBOX_billing");
+        broker
+            .publisher()
+            .publish(&stream.subject(), &order("m-1"))
+            .await
+            .unwrap();
+        let sandbox = Sqlite::fresh(3).await;
+        let source = broker.consumer(&stream.name, nats::CONSUMER);
+        let running = billing(&sandbox, source).start().await;
+        until_billed(&sandbox, "m-1").await;
+        stream.until_all_acked().await;
+        running.stop().await;
+    }
+}
