@@ -2,7 +2,7 @@
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::{Message, RequestErrorKind, StatusCode, Subject, Subscriber};
@@ -11,14 +11,14 @@ use futures_util::future::join_all;
 use futures_util::{FutureExt as _, StreamExt as _};
 use inbox_core::adapter::{Assignment, Delivery, SettleError, SourceError};
 use serde_json::json;
-use tokio::sync::{Mutex, RwLock};
+use tokio::sync::{Mutex, RwLock, watch};
 use tokio::time::{sleep, timeout};
 
 use super::connection::{ApiError, Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
 use super::declaration::nanoseconds;
 use super::message::{self, Delivered};
-use super::unreadable::{self, Unreadable};
+use super::unreadable::{self, Recovery, Unreadable};
 use crate::brokers::common::next_token;
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 use crate::log_limit::log_limited;
@@ -34,6 +34,9 @@ const SILENCE: Duration = Duration::from_secs(15);
 
 /// The shortest time between two checks of the consumer's settings.
 const MIN_WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long recovered messages can hold up the others.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -51,11 +54,11 @@ pub(super) async fn open(
     info: ConsumerInfo,
     prefetch: NonZeroUsize,
     is_extended: bool,
-    was_lost: Arc<AtomicBool>,
+    recovery: Arc<Recovery>,
 ) -> Result<Assignment, SourceError> {
     let mut recovered = Vec::new();
-    if was_lost.swap(false, Ordering::Relaxed) {
-        recovered = unreadable::find(&connection, &id, prefetch.get()).await;
+    if recovery.was_lost.swap(false, Ordering::Relaxed) {
+        recovered = unreadable::find(&connection, &id, prefetch.get(), &recovery).await;
     }
     let recovered_replies = recovered.iter().map(|one| one.reply.clone()).collect();
     let client = &connection.client;
@@ -75,13 +78,14 @@ pub(super) async fn open(
         info,
         inbox,
         min_request: prefetch.get().min(pull::MAX_BATCH).div_ceil(2),
+        unsettled_recovered: watch::Sender::new(recovered.len()),
         subscription: Mutex::new(Subscription {
             subscriber,
             requested: 0,
             recovered,
         }),
         nacks: RwLock::new(()),
-        was_lost,
+        recovery,
     });
     if is_extended {
         // Their `ack_wait` is already running.
@@ -101,10 +105,12 @@ struct Consumer {
     inbox: String,
     /// While a pull request is open, another is sent only for at least this many messages.
     min_request: usize,
+    /// How many recovered messages the first pull request still waits for.
+    unsettled_recovered: watch::Sender<usize>,
     subscription: Mutex<Subscription>,
     /// Nacks hold a read lock, so that a stop can block them.
     nacks: RwLock<()>,
-    was_lost: Arc<AtomicBool>,
+    recovery: Arc<Recovery>,
 }
 
 struct Subscription {
@@ -167,7 +173,7 @@ impl PullBroker for Consumer {
 impl Consumer {
     /// Records that the assignment is lost, and returns the error for the inbox.
     fn lost(&self, cause: &str) -> String {
-        self.was_lost.store(true, Ordering::Relaxed);
+        self.recovery.was_lost.store(true, Ordering::Relaxed);
         let last_error = &self.connection.last_error;
         format!("lost the {}: {cause}{last_error}", self.id)
     }
@@ -202,6 +208,7 @@ impl Consumer {
         limit: usize,
     ) -> Result<Fetched<Subject>, String> {
         let first = async {
+            self.wait_for_recovered().await;
             let wanted = limit.saturating_sub(subscription.requested);
             if subscription.requested == 0 || wanted >= self.min_request {
                 subscription.requested += self.pull(wanted).await?;
@@ -243,6 +250,16 @@ impl Consumer {
             next = subscription.subscriber.next().now_or_never().flatten();
         }
         Ok(fetched)
+    }
+
+    /// Waits until the recovered messages are settled. A pull request could bring one of them again, or another
+    /// unreadable one, and the lost connection would then revoke them before any has finished.
+    async fn wait_for_recovered(&self) {
+        if *self.unsettled_recovered.borrow() > 0 {
+            let mut unsettled = self.unsettled_recovered.subscribe();
+            drop(timeout(RECOVERY_TIMEOUT, unsettled.wait_for(|count| *count == 0)).await);
+            self.unsettled_recovered.send_replace(0);
+        }
     }
 
     /// Sends a pull request, and returns the number of messages that it asks for.
@@ -297,7 +314,10 @@ impl Consumer {
     /// Sends an ack or a nack and waits for the server's confirmation, because a plain one can be lost unnoticed.
     async fn settle(&self, reply: Subject, body: String) -> Result<(), SettleError> {
         let request = self.connection.client.request(reply, body.into());
-        match self.state.ended.run_until_cancelled(request).await {
+        let confirmed = self.state.ended.run_until_cancelled(request).await;
+        self.unsettled_recovered
+            .send_if_modified(|count| std::mem::replace(count, count.saturating_sub(1)) == 1);
+        match confirmed {
             Some(Ok(_)) => Ok(()),
             Some(Err(error)) if !self.is_disconnected() => {
                 Err(SettleError::Failed(match error.kind() {

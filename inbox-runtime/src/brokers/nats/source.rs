@@ -18,6 +18,7 @@ use super::connection::{ApiError, Connection, ConsumerId};
 use super::consumer::ConsumerInfo;
 use super::declaration::ConsumerDeclaration;
 use super::gap::Positions;
+use super::unreadable::Recovery;
 use super::{assignment, history, message};
 use crate::brokers::common::{IdleConnection, deleted_unread, lock, sole_reader};
 
@@ -109,8 +110,7 @@ pub struct JetStreamSource {
     is_extended: bool,
     max_delay: Duration,
     orders_by_subject: bool,
-    /// Whether the last assignment was lost, possibly because of a message that the client cannot parse.
-    was_lost: Arc<AtomicBool>,
+    recovery: Arc<Recovery>,
     /// Whether the source has consumed before, so that a missing consumer has lost its position.
     was_opened: Arc<AtomicBool>,
     /// The positions at the last check for a gap.
@@ -140,7 +140,7 @@ impl Nats {
             is_extended: true,
             max_delay: MAX_DELAY,
             orders_by_subject: false,
-            was_lost: Arc::default(),
+            recovery: Arc::default(),
             was_opened: Arc::default(),
             positions: Arc::default(),
             depth_connection: IdleConnection::new(),
@@ -486,8 +486,8 @@ impl Source for JetStreamSource {
             let _ = self.find_gap(&connection).await;
         }
         self.was_opened.store(true, Ordering::Relaxed);
-        let (id, was_lost) = (self.consumer.clone(), Arc::clone(&self.was_lost));
-        assignment::open(connection, id, info, prefetch, self.is_extended, was_lost).await
+        let (id, recovery) = (self.consumer.clone(), Arc::clone(&self.recovery));
+        assignment::open(connection, id, info, prefetch, self.is_extended, recovery).await
     }
 }
 

@@ -4,6 +4,8 @@
 //! every delivery. After a lost connection, the source therefore reads the unacked messages through the JSON API, which
 //! returns headers as Base64, and delivers the invalid ones itself.
 
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
 use async_nats::header::HeaderName;
 use async_nats::{StatusCode, Subject};
 use base64::Engine as _;
@@ -16,9 +18,18 @@ use super::connection::{ApiError, Connection, ConsumerId};
 use super::message;
 use crate::log_limit::log_limited;
 
-/// Only the oldest unacked messages are scanned: one prefetch, and this many more. An unreadable one is never acked, so
-/// it ends up among them, but it can break the connection before any of those that arrive with it are acked.
+/// One scan reads a prefetch of messages, and this many more, because some of them may be acked.
 const SCAN_MARGIN: usize = 100;
+
+/// The state that a source keeps from one assignment to the next.
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    /// Whether the last assignment was lost, possibly because of a message that the client cannot parse.
+    pub(super) was_lost: AtomicBool,
+    /// The sequence number at which the last scan stopped. The stream does not show which messages are acked, so while
+    /// an early one waits for its retry, scans from the ack floor would keep finding the same ones.
+    resume_at: AtomicU64,
+}
 
 #[derive(Debug)]
 pub(super) struct Unreadable {
@@ -33,9 +44,10 @@ pub(super) async fn find(
     connection: &Connection,
     id: &ConsumerId,
     limit: usize,
+    recovery: &Recovery,
 ) -> Vec<Unreadable> {
     let (stream, consumer) = (&id.stream, &id.name);
-    let found = scan(connection, id, limit).await.unwrap_or_else(|error| {
+    let found = scan(connection, id, limit, recovery).await.unwrap_or_else(|error| {
         log_limited!(warn, consumer, stream, consumer, %error, "failed to scan the unacked messages");
         Vec::new()
     });
@@ -56,19 +68,25 @@ async fn scan(
     connection: &Connection,
     id: &ConsumerId,
     limit: usize,
+    recovery: &Recovery,
 ) -> Result<Vec<Unreadable>, ApiError> {
     let (stream, consumer) = (&id.stream, &id.name);
     let info = connection.consumer_info(id).await?;
-    let mut found = Vec::new();
     // `last_per_subject` skips messages, and the scan could not tell which.
     if info["num_ack_pending"] == 0 || info["config"]["deliver_policy"] == "last_per_subject" {
-        return Ok(found);
+        return Ok(Vec::new());
     }
     let last = info["delivered"]["stream_seq"].as_u64().unwrap_or(0);
     let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or(0);
+    let resumed = Some(recovery.resume_at.load(Relaxed)).filter(|at| *at > floor && *at <= last);
+    let (mut found, mut resume_at) = (Vec::new(), u64::MAX);
     for filter in filters(&info["config"]) {
-        let mut next = floor + 1;
-        for _ in 0..limit.saturating_add(SCAN_MARGIN) {
+        let (mut next, earlier) = (resumed.unwrap_or(floor + 1), found.len());
+        for scanned in 0_usize.. {
+            if scanned == limit.saturating_add(SCAN_MARGIN) || found.len() - earlier == limit {
+                resume_at = resume_at.min(next);
+                break;
+            }
             let query = json!({"seq": next, "next_by_subj": filter});
             let response = connection
                 .request(&format!("STREAM.MSG.GET.{stream}"), Some(&query))
@@ -79,7 +97,7 @@ async fn scan(
                 Err(error) => return Err(error),
             };
             let sequence = stored["seq"].as_u64().unwrap_or(u64::MAX);
-            if sequence > last || found.len() >= limit {
+            if sequence > last {
                 break;
             }
             next = sequence + 1;
@@ -90,14 +108,17 @@ async fn scan(
             envelope.broker_id = stored_at.and_then(|at: jiff::Timestamp| {
                 message::broker_id(stream, sequence, at.try_into().ok()?)
             });
-            found.push(Unreadable {
-                envelope,
-                // The server only uses the stream sequence number.
-                reply: format!("$JS.ACK.{stream}.{consumer}.1.{sequence}.0.0.0").into(),
-            });
+            // The server only uses the stream sequence number.
+            let reply = format!("$JS.ACK.{stream}.{consumer}.1.{sequence}.0.0.0").into();
+            found.push((sequence, Unreadable { envelope, reply }));
         }
     }
-    Ok(found)
+    found.sort_by_key(|(sequence, _)| *sequence);
+    let first_omitted = found.get(limit).map_or(u64::MAX, |(sequence, _)| *sequence);
+    recovery
+        .resume_at
+        .store(resume_at.min(first_omitted), Relaxed);
+    Ok(found.into_iter().take(limit).map(|(_, one)| one).collect())
 }
 
 pub(super) fn filters(consumer: &Value) -> Vec<&str> {

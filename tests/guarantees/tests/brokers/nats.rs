@@ -751,6 +751,46 @@ async fn unreadable_headers_drop_the_connection_but_lose_no_message() {
     assert!(opened <= 2, "opened {opened} times");
 }
 
+mod slow_recovery {
+    use inbox_runtime::adapter::{Disposition, Source as _};
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn more_unreadable_messages_than_the_prefetch_run_behind_one_that_waits_for_its_retry() {
+        let (sandbox, runs) = (Postgres::fresh(5).await, Runs::new());
+        let stream = TestStream::new(ack_wait(2 * SECOND)).await;
+        stream.publish(order("waiting")).await;
+        let mut assignment = stream
+            .source()
+            .open(std::num::NonZeroUsize::MIN)
+            .await
+            .unwrap();
+        let token = assignment.deliveries.next().await.unwrap().unwrap().token;
+        let delay = Some(3600 * SECOND);
+        let nacked = assignment
+            .settle
+            .settle(vec![(token, Disposition::Nack { delay })])
+            .await;
+        assert!(nacked[0].is_ok());
+        drop(assignment);
+
+        let (inbox, _) = inbox(&sandbox, &runs, stream.source());
+        let running = inbox.concurrency(2).prefetch(2).start().await;
+        for n in 0..5 {
+            let headers =
+                format!("NATS/1.0\r\nNats-Msg-Id: m-{n}\r\ntype: OrderPlaced\r\nx y: 1\r\n\r\n");
+            stream
+                .publish_bytes(headers.as_bytes(), &order("").payload)
+                .await;
+        }
+        sandbox
+            .until_count(5, "ledger WHERE msg_id LIKE 'm-%'")
+            .await;
+        running.stop().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_consumer_is_detected_immediately() {
     let sandbox = Postgres::fresh(6).await;
