@@ -72,8 +72,7 @@ async fn scan(
 ) -> Result<Vec<Unreadable>, ApiError> {
     let (stream, consumer) = (&id.stream, &id.name);
     let info = connection.consumer_info(id).await?;
-    // `last_per_subject` skips messages, and the scan could not tell which.
-    if info["num_ack_pending"] == 0 || info["config"]["deliver_policy"] == "last_per_subject" {
+    if info["num_ack_pending"] == 0 {
         return Ok(Vec::new());
     }
     let last = info["delivered"]["stream_seq"].as_u64().unwrap_or(0);
@@ -87,14 +86,8 @@ async fn scan(
                 resume_at = resume_at.min(next);
                 break;
             }
-            let query = json!({"seq": next, "next_by_subj": filter});
-            let response = connection
-                .request(&format!("STREAM.MSG.GET.{stream}"), Some(&query))
-                .await;
-            let stored = match response {
-                Ok(response) => response["message"].clone(),
-                Err(error) if error.is(ApiError::NO_MESSAGE) => break,
-                Err(error) => return Err(error),
+            let Some(stored) = read_next(connection, stream, filter, next).await? else {
+                break;
             };
             let sequence = stored["seq"].as_u64().unwrap_or(u64::MAX);
             if sequence > last {
@@ -104,10 +97,16 @@ async fn scan(
             let Some(mut envelope) = envelope(&stored) else {
                 continue;
             };
-            let stored_at = stored["time"].as_str().and_then(|time| time.parse().ok());
-            envelope.broker_id = stored_at.and_then(|at: jiff::Timestamp| {
-                message::broker_id(stream, sequence, at.try_into().ok()?)
-            });
+            // Such a consumer never gets a message that already had a successor when the consumer was created.
+            if info["config"]["deliver_policy"] == "last_per_subject"
+                && let Some(subject) = stored["subject"].as_str()
+                && let Some(successor) = read_next(connection, stream, subject, next).await?
+                && time(&successor["time"]) < time(&info["created"])
+            {
+                continue;
+            }
+            envelope.broker_id = time(&stored["time"])
+                .and_then(|at| message::broker_id(stream, sequence, at.try_into().ok()?));
             // The server only uses the stream sequence number.
             let reply = format!("$JS.ACK.{stream}.{consumer}.1.{sequence}.0.0.0").into();
             found.push((sequence, Unreadable { envelope, reply }));
@@ -119,6 +118,28 @@ async fn scan(
         .resume_at
         .store(resume_at.min(first_omitted), Relaxed);
     Ok(found.into_iter().take(limit).map(|(_, one)| one).collect())
+}
+
+/// Reads the first message that matches `filter`, from the sequence number `from` on.
+async fn read_next(
+    connection: &Connection,
+    stream: &str,
+    filter: &str,
+    from: u64,
+) -> Result<Option<Value>, ApiError> {
+    let query = json!({"seq": from, "next_by_subj": filter});
+    match connection
+        .request(&format!("STREAM.MSG.GET.{stream}"), Some(&query))
+        .await
+    {
+        Ok(response) => Ok(Some(response["message"].clone())),
+        Err(error) if error.is(ApiError::NO_MESSAGE) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn time(value: &Value) -> Option<jiff::Timestamp> {
+    value.as_str()?.parse().ok()
 }
 
 pub(super) fn filters(consumer: &Value) -> Vec<&str> {

@@ -752,9 +752,36 @@ async fn unreadable_headers_drop_the_connection_but_lose_no_message() {
 }
 
 mod slow_recovery {
-    use inbox_runtime::adapter::{Disposition, Source as _};
-
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_consumer_of_the_last_message_per_subject_recovers_only_its_own() {
+        let (sandbox, runs) = (Postgres::fresh(5).await, Runs::new());
+        let stream = TestStream::new(json!({})).await;
+        stream.delete_consumer().await;
+        let publish = async |subject: &str, id: &str| {
+            let headers =
+                format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\ntype: OrderPlaced\r\nx y: 1\r\n\r\n");
+            stream
+                .publish_bytes_to(subject.as_bytes(), headers.as_bytes(), &order(id).payload)
+                .await;
+        };
+        for (subject, id) in [("a", "only"), ("b", "skipped"), ("b", "last")] {
+            publish(subject, id).await;
+        }
+        let mut consumer = ack_wait(2 * SECOND);
+        consumer["deliver_policy"] = json!("last_per_subject");
+        consumer["filter_subject"] = json!(format!("{}.>", stream.name));
+        stream.make_consumer(consumer).await;
+        publish("b", "new").await;
+
+        let running = inbox(&sandbox, &runs, stream.source()).0.start().await;
+        stream.until_all_acked().await;
+        running.stop().await;
+        sandbox
+            .assert_stored_exactly(["only", "last", "new"].map(str::to_owned))
+            .await;
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn more_unreadable_messages_than_the_prefetch_run_behind_one_that_waits_for_its_retry() {
