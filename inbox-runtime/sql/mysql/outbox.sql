@@ -25,7 +25,7 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros
 FROM {outbox} AS taken
 WHERE next_attempt_at <= UTC_TIMESTAMP(6) AND {since} {except}
-ORDER BY next_attempt_at LIMIT {limit};
+ORDER BY next_attempt_at {direction} LIMIT {limit};
 
 -- name: take_blocked
 -- Reads the first messages of a blocked ordering key. One statement joins this for up to 64 keys with UNION ALL.

@@ -29,7 +29,7 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     (extract(epoch FROM created_at) * 1000000)::bigint AS created_at_micros
 FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
-ORDER BY next_attempt_at LIMIT {limit};
+ORDER BY next_attempt_at {direction} LIMIT {limit};
 
 -- name: take_blocked
 -- Reads the first messages of a blocked ordering key. One statement joins this for up to 64 keys with UNION ALL.

@@ -25,7 +25,7 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
 FROM {outbox} AS taken
 WHERE next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE {except}
-ORDER BY next_attempt_at LIMIT {limit};
+ORDER BY next_attempt_at {direction} LIMIT {limit};
 
 -- name: take_blocked
 -- Reads the first messages of a blocked ordering key. One statement joins this for up to 64 keys with UNION ALL.

@@ -5,6 +5,7 @@
 //!   rest. RabbitMQ rejects a message if one of its queues is full, but still delivers it to the others, so each retry
 //!   is another copy for them.
 
+use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,8 @@ use crate::db::OutboxMessage;
 
 const REST: Duration = Duration::from_secs(1);
 
-/// The number of different rows that a destination must reject before it is probed. One or two may be at fault themselves.
+/// The number of different rows that a destination must reject before it is probed. One or two may be at fault
+/// themselves.
 const SEVERAL: usize = 3;
 
 /// Rejections are forgotten this long after the last one, for example because an operator has redirected the rows.
@@ -115,7 +117,7 @@ impl Rests {
         fastrand::choose_multiple(self.probed(false).cloned(), MAX_PROBES)
     }
 
-    /// Removes and returns the messages that a destination must not get now. A probe is the least tried one.
+    /// Removes and returns the messages that a destination must not get now. A probe is the newest of the least tried.
     pub(super) fn hold_back(
         &self,
         destination: &str,
@@ -124,7 +126,7 @@ impl Rests {
         if !self.is_probed(destination) {
             return Vec::new();
         }
-        messages.sort_by_key(|message| message.attempts);
+        messages.sort_by_key(|message| (message.attempts, Reverse(message.row)));
         let allowed = usize::from(!self.resting.contains_key(destination));
         messages.split_off(allowed.min(messages.len()))
     }

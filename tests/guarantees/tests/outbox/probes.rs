@@ -66,6 +66,9 @@ on_each_database_tiered!(
             rejected.iter().any(|it| producer.post.tries(it) > 1)
         })
         .await;
+        let untried = Vec::from_iter((200..400).map(|n| format!("x{n}")));
+        producer.publish(&untried).await;
+        producer.until_rows(400, "status = 'waiting'").await;
         producer.publish(&["a-1", "a-2"]).await;
         producer.post.expect(&["a-1", "a-2"]).await;
         running.stop().await;

@@ -210,6 +210,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             &Db::sql(self.statements).take_pending,
             "",
             self.scope,
+            "ASC",
             ROWS,
         ));
         let messages = self
@@ -237,7 +238,13 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let sql = Db::sql(self.statements);
         let mut queued = BTreeSet::new();
         let except = format!("{} {}", self.scope, except(skipped));
-        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except, ROWS));
+        let due = Query::<Db>::new(fill(
+            &sql.take_due,
+            &from.since::<Db>(),
+            &except,
+            "ASC",
+            ROWS,
+        ));
         let due = skipped.iter().map(String::as_str).fold(due, Query::text);
         let mut due = self.read(due.uncached(), OutboxKind::Due, round).await?;
         for destination in probed {
@@ -272,17 +279,18 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(())
     }
 
-    /// Reads a due message that was never tried, or else the one that has been due longest. A destination may reject
-    /// only certain messages, and a new one must not wait until each of those has had its turn.
+    /// Reads the latest due message that was never tried, or else the one that has been due longest. A destination may
+    /// reject only certain messages, and a new one must not wait until a backlog of those has had its turns.
     async fn read_probe(
         &mut self,
         from: Position,
         destination: &str,
     ) -> sqlx::Result<Option<OutboxMessage>> {
         let (select, since) = (&Db::sql(self.statements).take_due, from.since::<Db>());
-        for condition in ["AND attempts = 0", ""] {
+        for (condition, direction) in [("AND attempts = 0", "DESC"), ("", "ASC")] {
             let only = format!("AND is_local = 0 AND destination = $1 {condition}");
-            let first = Query::<Db>::new(fill(select, &since, &only, 1)).text(destination);
+            let first =
+                Query::<Db>::new(fill(select, &since, &only, direction, 1)).text(destination);
             if let Some(row) = first.uncached().optional(self.conn).await? {
                 return OutboxMessage::read(&row, OutboxKind::Due).map(Some);
             }
@@ -364,12 +372,13 @@ fn except(skipped: &[String]) -> String {
 }
 
 /// Fills in the placeholders of `take_pending` or `take_due`.
-fn fill(select: &Template, since: &str, except: &str, limit: usize) -> String {
+fn fill(select: &Template, since: &str, except: &str, direction: &str, limit: usize) -> String {
     let (small, limit) = (SMALL.to_string(), limit.to_string());
     select.fill(&[
         ("small", &small),
         ("limit", &limit),
         ("since", since),
         ("except", except),
+        ("direction", direction),
     ])
 }
