@@ -174,8 +174,8 @@ impl Action {
                 message_type,
             } => match message_type {
                 Some(name) => format!(
-                    "stop delivering the type {name:?} of `{destination}` to consumer `{consumer}`, and dead-letter its \
-                     waiting messages"
+                    "stop delivering the type {name:?} of `{destination}` to consumer `{consumer}`, and dead-letter \
+                     its waiting messages"
                 ),
                 None => format!("stop delivering `{destination}` to consumer `{consumer}`"),
             },
@@ -285,10 +285,7 @@ impl Action {
                 match ending.await? {
                     None => total(0, "unsubscribed"),
                     Some(0) => total(1, "unsubscribed"),
-                    Some(count) => total(
-                        1,
-                        &format!("unsubscribed; {count} waiting messages dead-lettered"),
-                    ),
+                    Some(count) => total(1, &format!("unsubscribed, {count} dead-lettered")),
                 }
             }
             Self::PauseConsumer(name) => {

@@ -266,7 +266,9 @@ fn unsubscribing(
 ) -> Option<String> {
     let (consumer, source) = (&message.entry.consumer, &message.source);
     let subscription = destinations.get(source)?.get(consumer)?;
-    let selecting = subscription.selecting(message.message_type.as_deref())?;
+    // A replay can bring back a message whose type is already unsubscribed. The command then only dead-letters it.
+    let type_name = message.message_type.as_deref();
+    let selecting = subscription.selecting(type_name).or(type_name)?;
     let all = running.iter().flat_map(|report| &report.leases);
     let mut types = all
         .filter(|it| it.consumer == *consumer)

@@ -632,6 +632,13 @@ mod deploys {
                 publish(sandbox, id, message_type).await;
             }
             sandbox.until_count(3, UNFINISHED).await;
+            let leased_by_a_killed_instance = format!(
+                "UPDATE inbox_messages SET status = 'processing', claim_token = 'gone', claimed_at = {}, \
+                 next_attempt_at = {} WHERE message_id = 'm-1'",
+                Db::in_seconds(0),
+                Db::in_seconds(3600)
+            );
+            sandbox.run(&leased_by_a_killed_instance).await;
 
             let outbox = sandbox.admin().await.outbox();
             // At first, `*` still takes the refund.

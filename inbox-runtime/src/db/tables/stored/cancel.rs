@@ -3,6 +3,7 @@
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
 use super::kind::RowKind;
+use super::lease::released;
 use super::rows::StoredRows;
 use super::waiting::StoredMessage;
 use crate::db::database::Storing;
@@ -12,7 +13,7 @@ use crate::db::values::content::Received;
 use crate::db::values::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry};
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::IS_WAITING;
-use crate::db::values::status::MessageStatus::Dead;
+use crate::db::values::status::MessageStatus::{Dead, Processing};
 use crate::db::values::unidentified::Unidentified;
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
@@ -25,13 +26,16 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .await
     }
 
-    /// Like [`cancel`](Self::cancel), for any reason, and for a waiting row that the transaction has locked.
+    /// Like [`cancel`](Self::cancel), for any reason, and for an unfinished row that the transaction has locked. It
+    /// ends the row's lease, if there is one.
     pub(super) async fn dead_letter_locked(
         &mut self,
         id: i64,
         reason: DeadLetterReason,
         why: &str,
     ) -> sqlx::Result<()> {
+        self.update(&released(), &format!("id = {id} AND status = {Processing}"))
+            .await?;
         match self.read_waiting(id).await? {
             Some(message) if self.dead_letter(&message, reason, why).await? => Ok(()),
             _ => Err(sqlx::Error::RowNotFound),

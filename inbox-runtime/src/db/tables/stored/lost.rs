@@ -2,7 +2,6 @@
 //!
 //! The watermark does not stop a row or a dead letter, because the purge keeps their claims. A loss does not.
 
-use super::lease::released;
 use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::time_literal;
@@ -13,7 +12,6 @@ use crate::db::values::dead_letter::DeadLetterReason::{
 };
 use crate::db::values::periods::Periods;
 use crate::db::values::status::IS_OPEN;
-use crate::db::values::status::MessageStatus::Processing;
 
 const LOST: &str = "the message may be a duplicate whose claim was in a lost partition; check the data, then discard \
     it or force a replay";
@@ -55,8 +53,6 @@ impl<Db: Storing> StoredRows<'_, Db> {
         for row in &rows {
             let id: i64 = row.integer(0)?;
             // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
-            self.update(&released(), &format!("id = {id} AND status = {Processing}"))
-                .await?;
             self.dead_letter_locked(id, Late, LOST).await?;
         }
         Ok(rows.len())

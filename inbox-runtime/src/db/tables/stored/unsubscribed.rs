@@ -6,10 +6,10 @@ use crate::db::database::Storing;
 use crate::db::driver::query::Query;
 use crate::db::values::dead_letter::DeadLetterReason::Canceled;
 use crate::db::values::local::{ANY, LocalSubscription};
-use crate::db::values::status::IS_WAITING;
+use crate::db::values::status::IS_OPEN;
 
-const UNSUBSCRIBED: &str =
-    "an operator unsubscribed the consumer from the type of this waiting message";
+const UNSUBSCRIBED: &str = "an operator unsubscribed the consumer from the type of this waiting message; discard it, \
+    or replay it only once a handler takes that type again, because it would block its ordering key until then";
 
 /// The number of rows per transaction. Each takes about ten statements, while the consumer's order lock is held.
 const BATCH_SIZE: usize = 50;
@@ -26,9 +26,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
         after: i64,
     ) -> sqlx::Result<(u64, Option<i64>)> {
         self.lock_order(consumer).await?;
+        // Leased rows are included, because the last instance with the handler may have been killed while it held them.
         // A row with recipients has no key, and may still be routed to another consumer.
         let select = Query::<Db>::new(format!(
-            "SELECT id, message_type FROM {} WHERE {IS_WAITING} AND consumer_name = $1 AND source = $2 \
+            "SELECT id, message_type FROM {} WHERE {IS_OPEN} AND consumer_name = $1 AND source = $2 \
              AND ($3 IS NULL OR message_type = $3) AND recipients IS NULL AND id > {after} \
              ORDER BY id LIMIT {BATCH_SIZE} {}",
             self.table,
