@@ -278,9 +278,9 @@ fn unsubscribing(
             " --type {}`, which dead-letters its waiting messages",
             shell_word(selecting)
         ),
-        false => {
-            "`, and then `inbox waiting dead-letter` for the messages that still wait".to_owned()
-        }
+        false => "`, and then `inbox waiting dead-letter` for the messages that still wait; if it was renamed, \
+            unsubscribe before you reassign, and do not start the old version, because both names get every message"
+            .to_owned(),
     };
     Some(format!(
         "; if it was retired, run `inbox outbox unsubscribe {} {consumer}{rest}",
