@@ -153,6 +153,19 @@ impl Failure {
         }
     }
 
+    /// Names the steps that failed or were still running. A rejection keeps its text, because an API client may get it.
+    pub(super) fn in_steps(mut self, steps: &[String]) -> Self {
+        let place = match steps {
+            _ if self.kind == FailureKind::Rejected => return self,
+            [] => return self,
+            [step] => format!("the step `{step}`"),
+            [first, second] => format!("the steps `{first}` and `{second}`"),
+            [first, others @ ..] => format!("the step `{first}` and {} others", others.len()),
+        };
+        self.text = FailureText::new(format_args!("in {place}: {}", self.text.as_str()));
+        self
+    }
+
     /// Returns `true` if some of the handler's writes may have been committed.
     pub(super) fn has_escaped(&self) -> bool {
         self.kind == FailureKind::Escaped

@@ -42,6 +42,10 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         leased: BTreeSet::new(),
     };
     let served = calls.serve(&mut suspended).await;
+    // A handler that goes on to its transaction has dealt with a step's error, which does not explain a later one.
+    if suspended.has_ended() {
+        suspended.unfinished_steps = calls.leased.iter().cloned().collect();
+    }
     // If this fails, the next attempt waits until the lease expires.
     let _ = calls.release().await;
     conn.release();

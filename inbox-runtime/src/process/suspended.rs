@@ -29,6 +29,8 @@ pub(super) struct Suspended<Db: InboxDatabase> {
     requests: mpsc::UnboundedReceiver<StepRequest<Db>>,
     /// The rest of the handler's timeout. The time that the worker spends on its requests does not count.
     pub(super) time_left: Duration,
+    /// The steps that had begun, and had no result, when the handler ended without asking for its transaction.
+    pub(super) unfinished_steps: Vec<String>,
 }
 
 enum State<Db: InboxDatabase> {
@@ -62,6 +64,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
             state,
             requests,
             time_left,
+            unfinished_steps: Vec::new(),
         })
     }
 
@@ -107,6 +110,10 @@ impl<Db: InboxDatabase> Suspended<Db> {
     /// Drops the handler.
     pub(super) fn fail(&mut self, problem: String) {
         self.state = State::Failed(problem);
+    }
+
+    pub(super) const fn has_ended(&self) -> bool {
+        matches!(self.state, State::Ended(_))
     }
 
     pub(super) const fn is_aborted(&self) -> bool {

@@ -37,13 +37,14 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     mut session: Session<Db>,
-    suspended: Box<Suspended<Db>>,
+    mut suspended: Box<Suspended<Db>>,
 ) -> Result<Session<Db>, Abort<Db>> {
     let cx = conn.cx;
     set_causes(cx, group.handler, &mut session, group.members.iter());
     let (handler, member) = group.first();
     let message = member.incoming(cx, handler);
     let in_steps = handler.spec.timeout.saturating_sub(suspended.time_left);
+    let unfinished_steps = std::mem::take(&mut suspended.unfinished_steps);
     let resumed = Instant::now();
     let finished = suspended
         .finish(cx, handler, message, &member.message.options, session)
@@ -54,6 +55,9 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     group.reach(cx, FailPoint::AfterHandler);
     match called {
         Ok(()) => Ok(session),
-        Err(unhandled) => Err(abort(conn, group, session, unhandled).await),
+        Err(unhandled) => Err(match abort(conn, group, session, unhandled).await {
+            Abort::Failed(failure) => Abort::Failed(failure.in_steps(&unfinished_steps)),
+            other => other,
+        }),
     }
 }
