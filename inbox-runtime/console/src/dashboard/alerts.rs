@@ -46,11 +46,8 @@ impl Page {
             | K::CreatedAtMissing
             | K::ClaimFailed
             | K::ClaimWithoutPartition
-            | K::ArgumentMissing
-            | K::ConnectionLost
             | K::SchemaMismatch
-            | K::WriteRejected
-            | K::HookFailed => Self::Consumer,
+            | K::HandlerFault => Self::Consumer,
             K::SourceDown
             | K::MessagesMissed
             | K::TransformFailed

@@ -114,10 +114,9 @@ pub enum AlertKind {
     LeasingFailed,
     /// Fault: the schema or the privileges do not match a handler's SQL.
     SchemaMismatch,
-    /// Fault: an inbox table, such as the outbox, rejected a handler's write.
-    WriteRejected,
-    /// Fault: an argument of a handler could not be provided.
-    ArgumentMissing,
+    /// Fault: a handler cannot finish a message for another reason that costs no attempt. An argument could not be
+    /// provided, the outbox rejected a write, the connection keeps getting lost, or the dead-letter hook cannot commit.
+    HandlerFault,
     /// Fault: a message is waiting for its source's transform.
     TransformFailed,
     /// Fault: the database rejected a statement of the relay.
@@ -159,10 +158,6 @@ pub enum AlertKind {
     /// `Admin` found a message that has been due for more than five minutes, in which its consumer has finished no
     /// waiting message.
     MessageOverdue,
-    /// Fault: a message keeps losing its connection in a handler.
-    ConnectionLost,
-    /// Fault: a dead letter is waiting for its hook.
-    HookFailed,
     /// `Admin` found a message that has been failing or postponed for more than an hour.
     MessageDelayed,
     /// `Admin` found a message that will hold up its ordering key for more than an hour.

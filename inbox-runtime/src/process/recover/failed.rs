@@ -148,7 +148,7 @@ fn retry<Db: InboxDatabase>(
         Fault::Configuration => {
             let what = format!("an argument of `{}` cannot be provided", handler.spec.name);
             let alerts = &handler.counters.alerts;
-            alerts.report_fault(AlertKind::ArgumentMissing, &what, failure);
+            alerts.report_fault(AlertKind::HandlerFault, &what, failure);
             retry.after(MISCONFIGURED_DELAY)
         }
         _ => {
@@ -184,7 +184,7 @@ fn postpone<Db: InboxDatabase>(
             delay = delay.max(handler.retry.after_failure(1));
         }
         Fault::Connection => alerts.report_fault(
-            AlertKind::ConnectionLost,
+            AlertKind::HandlerFault,
             &format!("a message keeps losing its connection in the handler {handler_place}"),
             failure,
         ),
@@ -200,7 +200,7 @@ fn postpone<Db: InboxDatabase>(
             failure,
         ),
         Fault::InboxTable => alerts.report_fault(
-            AlertKind::WriteRejected,
+            AlertKind::HandlerFault,
             &format!("the handler {handler_place} cannot write to an inbox table"),
             failure,
         ),

@@ -171,7 +171,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 let alerts = &self.handler.counters.alerts;
                 let handler = alerts.subject().describe();
                 let what = format!("a dead-letter hook cannot commit for {handler}");
-                alerts.report_fault(AlertKind::HookFailed, &what, failure.text.as_str());
+                alerts.report_fault(AlertKind::HandlerFault, &what, failure.text.as_str());
                 let delay = member.message.postponement().max(MIN_DELAY);
                 return Err(Retry::new(Cause::Postponed(Fault::Hook)).after(delay));
             }

@@ -364,11 +364,8 @@ const fn fails_test(kind: AlertKind) -> bool {
         AlertKind::ClaimFailed
             | AlertKind::ClaimWithoutPartition
             | AlertKind::NotStored
-            | AlertKind::ArgumentMissing
-            | AlertKind::ConnectionLost
             | AlertKind::SchemaMismatch
-            | AlertKind::WriteRejected
-            | AlertKind::HookFailed
+            | AlertKind::HandlerFault
             | AlertKind::LeasingFailed
             | AlertKind::RelayFailed
     )

@@ -427,7 +427,7 @@ async fn each_table_that_rejects_a_message_on_its_way_raises_an_alert_that_expir
         (AlertKind::NotStored, "messages", "false"),
         (AlertKind::LeasingFailed, "messages", "status = 'pending'"),
         (AlertKind::ClaimFailed, "processed_messages", "false"),
-        (AlertKind::WriteRejected, "outbox", "false"),
+        (AlertKind::HandlerFault, "outbox", "false"),
         (AlertKind::RelayFailed, "outbox", "status <> 'sent'"),
     ];
     for (kind, table, check) in faults {
@@ -498,14 +498,24 @@ async fn each_fault_in_the_applications_code_raises_an_alert_that_expires() {
         .start()
         .await;
     let monitor = running.monitor();
-    for (id, kind) in [
-        ("connection", AlertKind::ConnectionLost),
-        ("hook", AlertKind::HookFailed),
-        ("transform", AlertKind::TransformFailed),
-        ("argument", AlertKind::ArgumentMissing),
+    for (id, kind, detail) in [
+        (
+            "connection",
+            AlertKind::HandlerFault,
+            "losing its connection",
+        ),
+        ("hook", AlertKind::HandlerFault, "dead-letter hook"),
+        ("transform", AlertKind::TransformFailed, "the vault is down"),
+        ("argument", AlertKind::HandlerFault, "no region is set"),
     ] {
         sandbox.publish(order(id));
-        until_raised(&monitor, kind).await;
+        eventually(detail, || async {
+            let alerts = monitor.health().alerts;
+            alerts
+                .iter()
+                .any(|it| it.kind == kind && it.detail.contains(detail))
+        })
+        .await;
     }
     running.stop().await;
     assert_eq!(in_a_minute(&monitor), []);
