@@ -243,6 +243,24 @@ pub(super) fn unused_subscriptions(status: &Status) -> Table {
     )
 }
 
+pub(super) fn ignored(status: &Status) -> Table {
+    let rows = status.ignored.iter().map(|ignored| {
+        let type_name = ignored.message_type.as_deref().unwrap_or("(other types)");
+        let reason = match ignored.is_unknown {
+            true => "unknown type",
+            false => "ignored by name",
+        };
+        [
+            ("source", Cell::text(&ignored.source)),
+            ("type", Cell::text(type_name)),
+            ("reason", Cell::text(reason)),
+            ("messages", Number(ignored.count)),
+            ("last", Time(ignored.last_at)),
+        ]
+    });
+    Table::new("Ignored messages", "None.", rows)
+}
+
 pub(super) fn processes(status: &Status) -> Table {
     let rows = status.processes.iter().map(|process| {
         let joined = |names: Vec<&str>| Cell::text(names.join(", "));

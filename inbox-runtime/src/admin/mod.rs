@@ -57,7 +57,7 @@ pub use crate::db::{
     StoredDeadLetter, StoredEntry, StoredMessage, Unfinished, UnknownReason, WaitingEntry,
     WaitingId, WaitingState,
 };
-pub use crate::observe::LastError;
+pub use crate::observe::{IgnoredMessages, LastError};
 pub use crate::reports::documents::MessageCounts;
 pub use crate::reports::estimate::CatchUp;
 pub use crate::settings::Subscription;

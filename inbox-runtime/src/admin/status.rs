@@ -1,5 +1,6 @@
 //! The status of all processes, built from their reports.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -8,7 +9,7 @@ use futures_util::FutureExt as _;
 use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
 use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
-use crate::observe::Alert;
+use crate::observe::{Alert, IgnoredMessages};
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::reporter::measure;
 use crate::settings::Subscription;
@@ -41,6 +42,9 @@ pub struct Status {
     ///
     /// This is normal for a rare message type, but it can also indicate a wrong `on`, `from` or queue name.
     pub unused_subscriptions: Vec<Subscription>,
+    /// The messages that were dropped without a handler by the processes that reported in the last hour, the most
+    /// frequent first. They raise no alert, but an unknown type can mean that a producer has renamed one.
+    pub ignored: Vec<IgnoredMessages>,
     /// The number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
     /// When the rows behind `unfinished`, the [due](ConsumerStatus::due) messages and their alerts were counted, by the
@@ -158,6 +162,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             installation: self.installation_of(&running).await?,
             alerts: Vec::new(),
             unused_subscriptions: Vec::new(),
+            ignored: ignored(&reports),
             unfinished: counts.unfinished,
             counted_at: counts.counted_at,
             consumers: activity.consumers,
@@ -296,6 +301,22 @@ fn table_stats(report: &TablesReport) -> Vec<TableStats> {
         purge_lag: table.purge_lag,
     });
     stats.collect()
+}
+
+/// Adds up the ignored messages of all processes.
+fn ignored(reports: &[Timestamped<ProcessReport>]) -> Vec<IgnoredMessages> {
+    let mut sums = BTreeMap::<_, IgnoredMessages>::new();
+    for own in reports.iter().flat_map(|it| &it.report.ignored) {
+        sums.entry((&own.source, &own.message_type))
+            .and_modify(|sum| {
+                sum.count = sum.count.saturating_add(own.count);
+                sum.last_at = sum.last_at.max(own.last_at);
+            })
+            .or_insert_with(|| own.clone());
+    }
+    let mut all = Vec::from_iter(sums.into_values());
+    all.sort_by_key(|it| Reverse(it.count));
+    all
 }
 
 fn running_reports(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> Vec<&ProcessReport> {

@@ -11,6 +11,7 @@ use super::activity::ActivityTracker;
 use super::alerts::{AlertKind, Alerts};
 use super::event::Event;
 use super::failing::Failures;
+use super::ignored::IgnoredTypes;
 use super::metrics::Meters;
 use super::throttle::Throttle;
 
@@ -58,7 +59,7 @@ pub struct Counts {
     pub duplicates: u64,
     /// Deliveries that were dropped because of [`InboxBuilder::ignore`](crate::InboxBuilder::ignore) or
     /// [`SourceConfig::ignore_unknown_types`](crate::SourceConfig::ignore_unknown_types). They belong to no consumer,
-    /// so only the total has them. Local messages are not counted.
+    /// so only the total has them. A local message is counted by the process that relays it.
     pub ignored: u64,
     /// Messages that were dead-lettered.
     pub dead_letters: u64,
@@ -119,6 +120,7 @@ pub(crate) struct Counters {
     pub(crate) activity: ActivityTracker,
     /// The alerts about this handler or source.
     pub(crate) alerts: Alerts,
+    pub(super) ignored: IgnoredTypes,
     failures: Failures,
     setbacks: Mutex<Option<Setbacks>>,
     unknown_in_a_row: Level,
@@ -168,6 +170,7 @@ impl Counters {
             events: Default::default(),
             activity: ActivityTracker::new(),
             meters: Meters::new(consumer.unwrap_or_default()),
+            ignored: IgnoredTypes::default(),
             failures: Failures::default(),
             setbacks: Mutex::default(),
             unknown_in_a_row: Level {
@@ -205,6 +208,12 @@ impl Counters {
             | Event::Parked => self.unknown_in_a_row.reset(),
             _ => {}
         }
+    }
+
+    /// Counts a message that is dropped. Its type `is_unknown` unless the application ignores it by name.
+    pub(crate) fn count_ignored(&self, source: &str, type_name: &str, is_unknown: bool) {
+        self.ignored.record(source, type_name, is_unknown);
+        self.count(Event::Ignored);
     }
 
     /// Counts a failed attempt. A handler that chooses its delay expects the failure, as with a rate limit.

@@ -10,6 +10,7 @@ mod fail_point;
 mod failing;
 mod health;
 mod histogram;
+mod ignored;
 mod metrics;
 mod monitor;
 mod relay;
@@ -31,6 +32,7 @@ pub(crate) use fail_point::FailPointHook;
 pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
 pub(crate) use histogram::Histogram;
+pub use ignored::IgnoredMessages;
 pub(crate) use metrics::{
     BacklogStats, HAS_METRICS, SourceMeters, record_counts, record_table_stats,
 };

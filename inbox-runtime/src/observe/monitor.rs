@@ -19,6 +19,7 @@ use super::alerts::{Alerts, TaskHealth};
 use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
+use super::ignored::IgnoredMessages;
 use super::metrics::{BacklogStats, HAS_METRICS, SourceMeters, record_consumer, record_health};
 use super::relay::{RelayStatus, RelayTracker};
 
@@ -228,6 +229,14 @@ impl Monitor {
             let unsettled = source.meters.unsettled() as u64;
             (name.as_str(), source.received.load(Relaxed), unsettled)
         })
+    }
+
+    pub(crate) fn ignored(&self) -> Vec<IgnoredMessages> {
+        self.0
+            .unrouted
+            .iter()
+            .flat_map(|it| it.ignored.all())
+            .collect()
     }
 
     pub(crate) fn database(&self) -> &ConditionTracker {

@@ -40,8 +40,13 @@ pub(super) struct Unstored {
     message_type: Option<String>,
     consumer: Option<String>,
     is_collision: bool,
-    /// The text of its dead letter, or `None` for a duplicate.
-    failure: Option<FailureText>,
+    end: End,
+}
+
+enum End {
+    Duplicate,
+    Ignored,
+    DeadLetter(FailureText),
 }
 
 impl Unstored {
@@ -60,11 +65,16 @@ impl Unstored {
         if self.is_collision {
             counters.count(Event::Collision);
         }
-        if let Some(failure) = self.failure {
-            counters.record_dead_letter(failure.as_str(), false);
-            counters.count(Event::DeadLetter);
-        } else {
-            counters.count(Event::Duplicate);
+        match self.end {
+            End::Duplicate => counters.count(Event::Duplicate),
+            End::Ignored => {
+                let type_name = self.message_type.unwrap_or_default();
+                counters.count_ignored(&self.destination, &type_name, false);
+            }
+            End::DeadLetter(failure) => {
+                counters.record_dead_letter(failure.as_str(), false);
+                counters.count(Event::DeadLetter);
+            }
         }
     }
 }
@@ -221,7 +231,7 @@ impl<'a> Local<'a> {
             message_type: self.content.original.type_name().map(Into::into),
             consumer: consumer.map(str::to_owned),
             is_collision,
-            failure: None,
+            end: End::Duplicate,
         }
     }
 
@@ -284,7 +294,7 @@ async fn write<Db: InboxDatabase>(
             }
         }
         if !is_taken {
-            unstored.extend(drop_or_dead_letter(session, local, type_name.as_deref()).await?);
+            unstored.push(drop_or_dead_letter(session, local, type_name.as_deref()).await?);
         }
     }
     for (consumer, routed) in by_consumer {
@@ -391,10 +401,15 @@ async fn drop_or_dead_letter<Db: InboxDatabase>(
     session: &mut Session<Db>,
     local: &Local<'_>,
     type_name: Option<&str>,
-) -> sqlx::Result<Option<Unstored>> {
+) -> sqlx::Result<Unstored> {
     let mut subscriptions = local.subscribers.values();
     let text = match type_name {
-        Some(name) if subscriptions.any(|it| it.ignored.contains(name)) => return Ok(None),
+        Some(name) if subscriptions.any(|it| it.ignored.contains(name)) => {
+            return Ok(Unstored {
+                end: End::Ignored,
+                ..local.duplicate(None, false)
+            });
+        }
         Some(name) => FailureText::new(format_args!(
             "no consumer of the local destination takes messages of type {name:?}; add it to the `on` of a handler, \
              or to the builder's `.ignore(..)`"
@@ -409,7 +424,7 @@ async fn drop_or_dead_letter<Db: InboxDatabase>(
     let mut letter = local.letter(None, DeadLetterReason::UnknownType, &text);
     letter.recipients = Some(&recipients);
     letter.is_local = true;
-    dead_letter(session, local, &letter).await.map(Some)
+    dead_letter(session, local, &letter).await
 }
 
 async fn dead_letter<Db: InboxDatabase>(
@@ -425,7 +440,7 @@ async fn dead_letter<Db: InboxDatabase>(
         .await?;
     log_dead_letter(letter, None);
     Ok(Unstored {
-        failure: Some(letter.text.clone()),
+        end: End::DeadLetter(letter.text.clone()),
         ..local.duplicate(
             letter.consumer,
             letter.reason == DeadLetterReason::Collision,

@@ -7,7 +7,7 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use crate::db::{Report, Subscriptions, TableSize, Timestamped};
-use crate::observe::{Alert, Counts, Histogram, LastError};
+use crate::observe::{Alert, Counts, Histogram, IgnoredMessages, LastError};
 use crate::settings::Subscription;
 
 /// One process's latest report.
@@ -32,6 +32,7 @@ pub(crate) struct ProcessReport {
     pub(crate) backlogs: IndexMap<String, SourceReport>,
     /// The number of deliveries for each subscription since the process started.
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
+    pub(crate) ignored: Vec<IgnoredMessages>,
     /// The subscriptions of inline handlers.
     pub(crate) inline: BTreeSet<Subscription>,
     /// The waiting messages that the process takes.

@@ -173,6 +173,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             subscriptions: counters
                 .map(|one| (one.subscription.clone(), one.deliveries.load(Relaxed)))
                 .collect(),
+            ignored: self.cx.monitor.ignored(),
             uptime: snapshot.uptime,
             consumers: snapshot.consumers_since(&self.window_start),
             backlogs: snapshot.sources_since(&self.window_start),

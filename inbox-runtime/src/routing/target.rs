@@ -9,7 +9,6 @@ use smallvec::SmallVec;
 
 use super::route::{Route, Subscriber};
 use crate::db::{FailureText, InboxDatabase, Received, RowKind};
-use crate::observe::Event;
 use crate::process::{
     Connection, Invalid, LeasedRow, Message, Outcome, Registered, dead_letter_invalid,
 };
@@ -130,7 +129,8 @@ impl<Db: InboxDatabase> Route<Db> {
         }
         let why = match envelope.type_name().as_deref() {
             Some(name) if self.ignored.contains(name) || (is_new && self.ignores_unknown_types) => {
-                self.unrouted.count(Event::Ignored);
+                let is_unknown = !self.ignored.contains(name);
+                self.unrouted.count_ignored(&self.source, name, is_unknown);
                 return None;
             }
             Some(name) if self.has_clients() => format!(

@@ -49,6 +49,7 @@ impl Overview {
             tables::consumers(&status),
             tables::sources(&status),
             tables::unfinished(&status.unfinished),
+            tables::ignored(&status),
             tables::unused_subscriptions(&status),
             tables::processes(&status),
             tables::audit_log(&self.audit_log),
