@@ -94,7 +94,7 @@ pub enum Condition {
 #[derive(Debug, Default)]
 pub(crate) struct ConditionTracker {
     last: Mutex<LastResult>,
-    /// The alert to raise while the server is down, and the server's name in it.
+    /// The alert to raise while the server is down, and the beginning of its detail.
     alert: Option<(Alerts, AlertKind, String)>,
 }
 
@@ -112,19 +112,20 @@ enum LastResult {
 
 impl ConditionTracker {
     pub(super) fn of_database(alerts: &Alerts) -> Self {
-        let name = "the database".to_owned();
+        // A locked table or an exhausted pool looks the same from here, so this does not say that the server is down.
+        let problem = "the inbox cannot use the database".to_owned();
         Self {
             last: Mutex::default(),
-            alert: Some((alerts.clone(), AlertKind::DatabaseDown, name)),
+            alert: Some((alerts.clone(), AlertKind::DatabaseUnavailable, problem)),
         }
     }
 
     pub(crate) fn of_source(alerts: &Alerts, source: &str) -> Self {
         let subject = Subject::source(source);
-        let name = subject.describe();
+        let problem = format!("{} is down", subject.describe());
         Self {
             last: Mutex::default(),
-            alert: Some((alerts.about(subject), AlertKind::SourceDown, name)),
+            alert: Some((alerts.about(subject), AlertKind::SourceDown, problem)),
         }
     }
 
@@ -147,8 +148,8 @@ impl ConditionTracker {
             LastResult::Unknown | LastResult::Up => (Instant::now(), 0),
         };
         let error = FailureText::of_error(error).as_str().to_owned();
-        if let Some((alerts, kind, name)) = &self.alert {
-            alerts.set(*kind, Some(format!("{name} is down: {error}")));
+        if let Some((alerts, kind, problem)) = &self.alert {
+            alerts.set(*kind, Some(format!("{problem}: {error}")));
         }
         *seen = LastResult::Down {
             since,

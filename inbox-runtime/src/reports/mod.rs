@@ -6,5 +6,6 @@ pub(crate) mod fleet;
 pub(crate) mod history;
 pub(crate) mod reporter;
 mod snapshot;
+mod spare;
 
 pub(crate) use reporter::Reporter;

@@ -18,6 +18,7 @@ use super::estimate::Trends;
 use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
 use super::snapshot::Snapshot;
+use super::spare::connect_if_exhausted;
 use crate::connection::{Checkout, read, with_timeout};
 use crate::context::{Context, is_busy, is_outage};
 use crate::db::{
@@ -104,7 +105,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             for round in 0_u64.. {
                 tokio::time::sleep(self.interval).await;
                 let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
-                let mut reported = limited(self.write_counts(Some(self.interval))).await;
+                let mut reported = limited(self.report_running()).await;
                 if reported.is_ok() {
                     if measures {
                         let taking = take_turn::<TablesReport, Db>(cx, "", MEASUREMENT_TIMEOUT);
@@ -131,15 +132,28 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let _ = timeout(FINAL_REPORT_TIMEOUT, self.report_shutdown()).await;
     }
 
+    /// Writes this process's report. Fails even after that if the pool is exhausted, because the rest of a round would
+    /// wait for the pool, and delay the next report.
+    async fn report_running(&mut self) -> sqlx::Result<()> {
+        let Some(mut conn) = connect_if_exhausted(&self.cx).await? else {
+            return self.write_report(Some(self.interval)).await;
+        };
+        let report = self.take_report(Some(self.interval));
+        ReportRows::<Db>::new(conn.get(), self.cx.session_config.statements())
+            .put(&report.process, &report, ProcessReport::LIFETIME)
+            .await?;
+        conn.finish().await.and(Err(sqlx::Error::PoolTimedOut))
+    }
+
     async fn report_shutdown(&mut self) -> sqlx::Result<()> {
         if !self.snapshots.is_empty() {
-            return self.write_counts(None).await;
+            return self.write_report(None).await;
         }
         let monitor = &self.cx.monitor;
         let can_write = monitor.health().database == Condition::Up
             && !self.cx.session_config.has_stalled_commit();
         if can_write && monitor.total() != Counts::default() {
-            self.write_counts(None).await?;
+            self.write_report(None).await?;
             // If all processes are this short-lived, no other one merges and removes their reports.
             if self.take_merge_turn().await? {
                 self.merge_reports().await?;
@@ -148,21 +162,27 @@ impl<Db: InboxDatabase> Reporter<Db> {
         Ok(())
     }
 
-    async fn write_counts(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
+    async fn write_report(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
         let cx = Arc::clone(&self.cx);
         let writing = write_reports(&cx, |mut rows, _| {
-            let snapshot = Snapshot::new(&self.cx.monitor, self.created_at.elapsed());
-            let report = self.next_report(&snapshot, next_in);
-            self.snapshots.push_back(snapshot);
-            if self.snapshots.len() >= REPORTS_PER_WINDOW as usize {
-                self.window_start = self.snapshots.pop_front().unwrap_or_default();
-            }
+            let report = self.take_report(next_in);
             Box::pin(async move {
                 rows.put(&report.process, &report, ProcessReport::LIFETIME)
                     .await
             })
         });
         writing.await
+    }
+
+    /// Reads the counters, and moves the window of the rates.
+    fn take_report(&mut self, next_in: Option<Duration>) -> ProcessReport {
+        let snapshot = Snapshot::new(&self.cx.monitor, self.created_at.elapsed());
+        let report = self.next_report(&snapshot, next_in);
+        self.snapshots.push_back(snapshot);
+        if self.snapshots.len() >= REPORTS_PER_WINDOW as usize {
+            self.window_start = self.snapshots.pop_front().unwrap_or_default();
+        }
+        report
     }
 
     fn next_report(&self, snapshot: &Snapshot, next_in: Option<Duration>) -> ProcessReport {

@@ -52,7 +52,8 @@ impl Page {
             | K::MessagesMissed
             | K::TransformFailed
             | K::NotRunning
-            | K::DatabaseDown
+            | K::PoolExhausted
+            | K::DatabaseUnavailable
             | K::DatabaseNodeDown
             | K::CommitsStalled
             | K::StandbysBehind

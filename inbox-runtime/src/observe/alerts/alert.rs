@@ -85,8 +85,11 @@ impl fmt::Display for Alert {
 #[non_exhaustive]
 pub enum AlertKind {
     // Nothing is processed.
-    /// The database is unreachable.
-    DatabaseDown,
+    /// The database is reachable, but a process's pool had no free connection for ten seconds, or for its acquire
+    /// timeout. The process [reports](crate::InboxBuilder::report_interval) that on a connection outside the pool.
+    PoolExhausted,
+    /// A process cannot use the database, because connecting or polling fails or times out.
+    DatabaseUnavailable,
     /// The [Citus](crate::guide::citus) coordinator cannot reach a worker node. The detail names each such node.
     DatabaseNodeDown,
     /// A commit timed out and no trial commit has succeeded yet, or ten commits in a row had an unknown outcome.

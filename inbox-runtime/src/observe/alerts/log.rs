@@ -95,7 +95,7 @@ mod tests {
             .map(|line| line.split_whitespace().next().unwrap());
         assert_eq!(Vec::from_iter(levels), ["ERROR", "ERROR", "INFO"], "{text}");
         assert!(
-            text.contains("the database is down") && text.contains("refused"),
+            text.contains("cannot use the database") && text.contains("refused"),
             "{text}"
         );
     }

@@ -114,10 +114,10 @@ on_each_database!(
             consumer.monitor.total().processed <= 20,
             "without a database"
         );
-        until_raised(&consumer.monitor, AlertKind::DatabaseDown).await;
+        until_raised(&consumer.monitor, AlertKind::DatabaseUnavailable).await;
         database.again();
         consumer.has_recovered(&database.sandbox).await;
-        until_cleared(&consumer.monitor, AlertKind::DatabaseDown).await;
+        until_cleared(&consumer.monitor, AlertKind::DatabaseUnavailable).await;
         consumer.close(&database.sandbox).await;
     }
 );
