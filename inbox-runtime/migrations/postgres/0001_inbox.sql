@@ -114,7 +114,9 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 -- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
 -- Autovacuum runs early, because polls scan the dead index entries that leases leave.
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
--- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+-- Each delay resets `stored_at`, so the first one sets `delayed_since` to when the message was received or replayed.
+-- For an unidentified message, it is the first failure.
+-- `requested_until` is the end of the last delay that the handler asked for. Such a wait raises no alert for an hour.
 -- `last_error` is why the row was last delayed, even if that cost no attempt.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
@@ -139,6 +141,7 @@ CREATE TABLE inbox_messages (
     not_before      timestamptz,
     done_at         timestamptz,
     delayed_since   timestamptz,
+    requested_until timestamptz,
     is_retry        integer NOT NULL DEFAULT 1,
     lost_leases     integer NOT NULL DEFAULT 0,
     created_at      timestamptz,

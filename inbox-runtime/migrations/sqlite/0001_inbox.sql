@@ -88,7 +88,9 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
--- `delayed_since` is when the row was first released with a delay. For an unidentified message, it is the first failure.
+-- Each delay resets `stored_at`, so the first one sets `delayed_since` to when the message was received or replayed.
+-- For an unidentified message, it is the first failure.
+-- `requested_until` is the end of the last delay that the handler asked for. Such a wait raises no alert for an hour.
 -- `last_error` is why the row was last delayed, even if that cost no attempt.
 --
 -- `message_id` is NULL until the message is identified. Meanwhile, its rows share an `origin` and an `origin_id`:
@@ -114,6 +116,7 @@ CREATE TABLE inbox_messages (
     not_before      TEXT,
     done_at         TEXT,
     delayed_since   TEXT,
+    requested_until TEXT,
     is_retry        INTEGER NOT NULL DEFAULT 1,
     lost_leases     INTEGER NOT NULL DEFAULT 0,
     created_at      TEXT,

@@ -15,10 +15,13 @@ ON DUPLICATE KEY UPDATE
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended. `status` comes last, because
 -- the server assigns from left to right.
+-- $11 is its age in microseconds, which is 0 for a replay. $12 is 1 if its handler asked for the delay.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
-    last_error, caused_by)
+    last_error, caused_by, delayed_since, requested_until)
 VALUES ($1, $2, $3, $4, $5, UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND, $7,
-    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $8 MICROSECOND, $9, $10)
+    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $8 MICROSECOND, $9, $10,
+    CASE WHEN $11 > 0 THEN UTC_TIMESTAMP(6) - INTERVAL $11 MICROSECOND END,
+    CASE WHEN $12 = 1 THEN UTC_TIMESTAMP(6) + INTERVAL $6 MICROSECOND END)
 ON DUPLICATE KEY UPDATE
     source = IF(status IN ('done', 'dead', 'stopped'), VALUES(source), source),
     headers = IF(status IN ('done', 'dead', 'stopped'), VALUES(headers), headers),
@@ -33,7 +36,8 @@ ON DUPLICATE KEY UPDATE
     claim_token = IF(status IN ('done', 'dead', 'stopped'), NULL, claim_token),
     done_at = IF(status IN ('done', 'dead', 'stopped'), NULL, done_at),
     last_error = IF(status IN ('done', 'dead', 'stopped'), VALUES(last_error), last_error),
-    delayed_since = IF(status IN ('done', 'dead', 'stopped'), NULL, delayed_since),
+    delayed_since = IF(status IN ('done', 'dead', 'stopped'), VALUES(delayed_since), delayed_since),
+    requested_until = IF(status IN ('done', 'dead', 'stopped'), VALUES(requested_until), requested_until),
     rerun = IF(status IN ('done', 'dead', 'stopped'), NULL, rerun),
     is_retry = IF(status IN ('done', 'dead', 'stopped'), 1, is_retry),
     lost_leases = IF(status IN ('done', 'dead', 'stopped'), 0, lost_leases),

@@ -34,6 +34,8 @@ VALUES {rows};
 SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     TIMESTAMPDIFF(MICROSECOND, NULLIF(stored_at, received_at), UTC_TIMESTAMP(6)),
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', next_attempt_at),
+    TIMESTAMPDIFF(MICROSECOND,
+        GREATEST(stored_at, COALESCE(not_before, stored_at), COALESCE(requested_until, stored_at)), UTC_TIMESTAMP(6)),
     -- The columns that tell the kind of row, which are read by name.
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros,

@@ -27,10 +27,13 @@ RETURNING attempts, starts;
 
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
+-- $11 is its age in microseconds, which is 0 for a replay. $12 is 1 if its handler asked for the delay.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
-    last_error, caused_by)
+    last_error, caused_by, delayed_since, requested_until)
 VALUES ($1, $2, $3, $4, $5, statement_timestamp() + $6 * interval '1 microsecond', $7,
-    to_timestamp($8 / 1e6), $9, $10)
+    to_timestamp($8 / 1e6), $9, $10,
+    CASE WHEN $11 > 0 THEN statement_timestamp() - $11 * interval '1 microsecond' END,
+    CASE WHEN $12 = 1 THEN statement_timestamp() + $6 * interval '1 microsecond' END)
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
@@ -45,7 +48,8 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     claim_token = NULL,
     done_at = NULL,
     last_error = excluded.last_error,
-    delayed_since = NULL,
+    delayed_since = excluded.delayed_since,
+    requested_until = excluded.requested_until,
     rerun = NULL,
     is_retry = 1,
     lost_leases = 0,

@@ -97,6 +97,7 @@ RETURNING id, convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'), payload,
     (extract(epoch FROM statement_timestamp() - NULLIF(stored_at, received_at)) * 1000000)::bigint,
     CASE WHEN id = (SELECT id FROM due OFFSET $2 - 1)
         THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END,
+    (extract(epoch FROM statement_timestamp() - GREATEST(stored_at, not_before, requested_until)) * 1000000)::bigint,
     -- The columns that tell the kind of row, which are read by name.
     convert_to(message_id, 'UTF8') AS message_id, convert_to(ordering_key, 'UTF8') AS ordering_key,
     convert_to(rerun, 'UTF8') AS rerun, convert_to(origin, 'UTF8') AS origin, origin_id,

@@ -15,10 +15,13 @@ RETURNING attempts, starts;
 
 -- name: park
 -- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
+-- $11 is its age in microseconds, which is 0 for a replay. $12 is 1 if its handler asked for the delay.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
-    last_error, caused_by)
+    last_error, caused_by, delayed_since, requested_until)
 VALUES ($1, $2, $3, $4, $5, strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)), $7,
-    strftime('%Y-%m-%dT%H:%M:%fZ', $8 / 1e6, 'unixepoch'), $9, $10)
+    strftime('%Y-%m-%dT%H:%M:%fZ', $8 / 1e6, 'unixepoch'), $9, $10,
+    CASE WHEN $11 > 0 THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', -$11 / 1e6)) END,
+    CASE WHEN $12 = 1 THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $6 / 1e6)) END)
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
@@ -33,7 +36,8 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     claim_token = NULL,
     done_at = NULL,
     last_error = excluded.last_error,
-    delayed_since = NULL,
+    delayed_since = excluded.delayed_since,
+    requested_until = excluded.requested_until,
     rerun = NULL,
     is_retry = 1,
     lost_leases = 0,

@@ -35,6 +35,9 @@ VALUES {rows};
 SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     CAST((unixepoch('subsec') - unixepoch(NULLIF(stored_at, received_at), 'auto', 'subsec')) * 1e6 AS INTEGER),
     0,
+    CAST((unixepoch('subsec') - unixepoch(
+        max(stored_at, COALESCE(not_before, stored_at), COALESCE(requested_until, stored_at)), 'auto', 'subsec'
+    )) * 1e6 AS INTEGER),
     -- The columns that tell the kind of row, which are read by name.
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000 AS created_at_micros,

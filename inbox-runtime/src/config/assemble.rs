@@ -18,7 +18,7 @@ use crate::dispatch::{Backlog, Breakers, Dispatcher, DueRows, Job, LaneBacklog, 
 use crate::inbox::Inbox;
 use crate::maintenance::Purge;
 use crate::observe::{
-    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, Monitor, SourceMeters,
+    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, HeldMessages, Monitor, SourceMeters,
     SourceTracker, Subject, Workers,
 };
 use crate::outbox::Relay;
@@ -32,6 +32,9 @@ use crate::stored::Poller;
 
 /// The claim timeout when a client or all other workers are waiting.
 const SHORT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The number of reports for which a nacked message stays overdue after it should have failed again.
+const NACK_MARGIN: u32 = 12;
 
 /// `inspected` has an entry for each source. Returns `None` only for values that the checks reject.
 pub(super) fn assemble<Db: InboxDatabase>(
@@ -312,6 +315,7 @@ fn register<Db: InboxDatabase>(
     };
     let calls = config.calls_of(&spec);
     let mut counters = Counters::new(alerts.about(Subject::handler(&spec)));
+    counters.held = HeldMessages::new(settings.report_interval.unwrap_or_default() * NACK_MARGIN);
     counters.activity.workers = Workers {
         limit: calls.unwrap_or(workers),
         make_calls: calls.is_some(),

@@ -94,13 +94,14 @@ pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 #[cfg(feature = "admin")]
 pub use tables::stored::{BlockedKey, ReassignReport, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
-    FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind, Stalled,
-    StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
+    Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
+    Stalled, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
 #[cfg(feature = "admin")]
 pub(crate) use tables::stored::{Requeued, RowKey, Scan};
 #[cfg(feature = "admin")]
 pub use tables::stored::{StoredEntry, StoredMessage, WaitingEntry};
+pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::content::Content;
 pub(crate) use values::content::Received;
 pub(crate) use values::dead_letter::INVENTORY;

@@ -5,6 +5,7 @@ use std::collections::hash_map::Entry;
 use std::fmt;
 use std::iter::once;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::HandlerSpec;
@@ -23,6 +24,7 @@ use crate::backoff;
 use crate::context::{Context, SessionPurpose};
 use crate::db::{Content, FailureText, InboxDatabase, Received};
 use crate::dispatch::{Dispatcher, Identity};
+use crate::observe::Origin;
 use crate::process::{
     self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Recorder,
     Registered, Retry,
@@ -184,7 +186,10 @@ impl<Db: InboxDatabase> Shared<Db> {
         let identity = (subscriber.handler.consumer.clone(), id.clone());
         let _in_flight = self.in_flight.enter(identity.clone()).await;
         let mut history = self.histories().remove(&identity).unwrap_or_default();
+        let held = &subscriber.handler.counters.held;
+        history.held = Some(held.add(Some(id), None, Origin::Caller, Instant::now()));
         let outcome = call.run(target, &mut history).await;
+        history.held = None;
         match outcome {
             Outcome::Processed => self.dispatcher.breakers.record_direct(subscriber),
             Outcome::Retry(_) if history.has_unwritten_state() || history.uncounted_tries > 0 => {

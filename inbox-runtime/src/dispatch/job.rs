@@ -12,8 +12,10 @@ use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
 use super::wait::{DeliveryFacts, Wait};
 use crate::db::{FailureText, InboxDatabase, Received};
+use crate::observe::{Origin, Setback};
 use crate::process::{
-    Cause, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry, Revocable as _,
+    Cause, Fault, Finished, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry,
+    Revocable as _,
 };
 use crate::routing::{Route, Target};
 
@@ -68,12 +70,21 @@ impl<Db: InboxDatabase> Job<Db> {
             // No retry waits at a source without delays. Its redeliveries follow a restart, and keep their order.
             None => receipt.is_redelivered && route.capabilities.max_delay.is_some(),
         };
+        let ordering_key = target.subscriber().and_then(|subscriber| {
+            let key = route.ordering_key(received.envelope(), target.id(), subscriber)?;
+            Some(OrderingKey::of(&key))
+        });
+        let origin = match row {
+            Some(row) => Origin::Row(row.age),
+            None if receipt.is_from_broker() => Origin::Broker,
+            None => Origin::Caller,
+        };
+        let counters = target.handler().map_or(&route.unrouted, |it| &it.counters);
+        let key = ordering_key.map(|it| it.0);
+        history.held = Some(counters.held.add(target.id(), key, origin, receipt.at));
         Self {
             status: Status::Ready,
-            ordering_key: target.subscriber().and_then(|subscriber| {
-                let key = route.ordering_key(received.envelope(), target.id(), subscriber)?;
-                Some(OrderingKey::of(&key))
-            }),
+            ordering_key,
             group_limit: runs_alone.then_some(1),
             is_retry,
             received,
@@ -188,9 +199,47 @@ impl<Db: InboxDatabase> Job<Db> {
         self.status == Status::Ready
     }
 
+    /// Shows operators why the job must be tried again. This precedes parking, which passes its age on to the row.
+    pub(super) fn observe(&mut self, outcome: Outcome) {
+        let Err(Retry { cause, after }) = outcome else {
+            return;
+        };
+        let setback = match cause {
+            Cause::Requeue | Cause::Regroup(_) | Cause::Aborted => return,
+            Cause::InProgressElsewhere => Setback::RunsElsewhere,
+            // A message without an id is postponed by its transform's outage, and not by a handler.
+            Cause::Failed {
+                chose_delay: true, ..
+            }
+            | Cause::Postponed(Fault::NotReady)
+                if self.target.id().is_some() =>
+            {
+                Setback::Requested
+            }
+            _ => Setback::Failed,
+        };
+        let history = &mut self.history;
+        history.is_wait_requested = setback == Setback::Requested;
+        if let Some(held) = &history.held {
+            let delay = after.unwrap_or_default();
+            held.record_retry(
+                setback,
+                delay,
+                history.failing_since,
+                history.last_error.as_ref(),
+            );
+        }
+    }
+
     /// Counts and logs an outcome, and sets the status accordingly.
     pub(crate) fn record(&mut self, id: Option<&MessageId>, outcome: Outcome) {
         self.message().report(id, outcome);
+        if let Some(held) = &mut self.history.held {
+            match outcome {
+                Ok(Finished::Parked) => held.record_parked(),
+                _ => held.is_finished = outcome.is_ok(),
+            }
+        }
         let Err(retry @ Retry { cause, .. }) = outcome else {
             return self.status = Status::Finished;
         };

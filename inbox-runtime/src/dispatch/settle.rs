@@ -4,6 +4,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
@@ -118,6 +119,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     /// Gives a job the outcome of its pass. If its retry must wait in the database, parks it.
     pub(crate) async fn record(&mut self, job: &mut Job<Db>, id: &MessageId, outcome: Outcome) {
+        job.observe(outcome);
         self.dispatcher.breakers.record(job, outcome);
         match self.parking_delay(job, outcome) {
             Some(delay) => self.park(job, id, delay).boxed().await,
@@ -167,6 +169,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             Ok(false) => self.finish_invalid(&mut job, &invalid).await,
             Err(retry) => Err(retry),
         };
+        job.observe(outcome);
         breakers.record(&mut job, outcome);
         if let Some(delay) = self.parking_delay(&job, outcome) {
             let route = Arc::clone(&job.route);
@@ -244,6 +247,8 @@ pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Du
         request::send_reply(&mut job);
         if let (Some(error), Some(row)) = (job.history.last_error.take(), job.row()) {
             row.last_error.get_or_init(|| error);
+            row.is_wait_requested
+                .store(job.history.is_wait_requested, Relaxed);
         }
         let (receipt, disposition) = job.receipt.close(Disposition::Nack { delay })?;
         Some((job.route, receipt, disposition))

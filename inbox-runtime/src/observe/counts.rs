@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -11,6 +11,7 @@ use super::activity::ActivityTracker;
 use super::alerts::{AlertKind, Alerts};
 use super::event::Event;
 use super::failing::Failures;
+use super::held::HeldMessages;
 use super::ignored::IgnoredTypes;
 use super::metrics::Meters;
 use super::throttle::Throttle;
@@ -120,6 +121,7 @@ pub(crate) struct Counters {
     pub(crate) activity: ActivityTracker,
     /// The alerts about this handler or source.
     pub(crate) alerts: Alerts,
+    pub(crate) held: Arc<HeldMessages>,
     pub(super) ignored: IgnoredTypes,
     failures: Failures,
     setbacks: Mutex<Option<Setbacks>>,
@@ -170,6 +172,7 @@ impl Counters {
             events: Default::default(),
             activity: ActivityTracker::new(),
             meters: Meters::new(consumer.unwrap_or_default()),
+            held: Arc::default(),
             ignored: IgnoredTypes::default(),
             failures: Failures::default(),
             setbacks: Mutex::default(),

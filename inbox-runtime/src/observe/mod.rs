@@ -9,6 +9,7 @@ mod event;
 mod fail_point;
 mod failing;
 mod health;
+mod held;
 mod histogram;
 mod ignored;
 mod metrics;
@@ -31,6 +32,7 @@ pub use fail_point::FailPoint;
 pub(crate) use fail_point::FailPointHook;
 pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
+pub(crate) use held::{HeldMessage, HeldMessages, HeldReport, Origin, OverdueDelivery, Setback};
 pub(crate) use histogram::Histogram;
 pub use ignored::IgnoredMessages;
 pub(crate) use metrics::{

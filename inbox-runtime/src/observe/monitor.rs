@@ -19,6 +19,7 @@ use super::alerts::{Alerts, TaskHealth};
 use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
+use super::held::HeldReport;
 use super::ignored::IgnoredMessages;
 use super::metrics::{BacklogStats, HAS_METRICS, SourceMeters, record_consumer, record_health};
 use super::relay::{RelayStatus, RelayTracker};
@@ -229,6 +230,24 @@ impl Monitor {
             let unsettled = source.meters.unsettled() as u64;
             (name.as_str(), source.received.load(Relaxed), unsettled)
         })
+    }
+
+    /// Describes the messages that this process holds for each consumer. Those without a handler have an empty name.
+    pub(crate) fn held(&self, threshold: Duration) -> IndexMap<&str, HeldReport> {
+        let unrouted = self.0.unrouted.iter().map(|it| ("", &**it));
+        let mut consumers = IndexMap::<_, Vec<_>>::new();
+        for (name, counters) in self.handlers().chain(unrouted) {
+            let handler = counters.alerts.subject().handler.as_deref();
+            consumers
+                .entry(name)
+                .or_default()
+                .push((handler, &*counters.held));
+        }
+        let now = std::time::Instant::now();
+        let reports = consumers
+            .iter()
+            .map(|(name, handlers)| (*name, HeldReport::new(handlers, threshold, now)));
+        reports.collect()
     }
 
     pub(crate) fn ignored(&self) -> Vec<IgnoredMessages> {

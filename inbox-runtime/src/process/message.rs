@@ -12,7 +12,7 @@ use super::response::SavedResponse;
 use crate::backoff::{self, PERSISTENT_AFTER};
 use crate::context::Context;
 use crate::db::{ClaimMark, Content, FailureText, InboxDatabase, Lease, RowKind};
-use crate::observe::{Counters, Event};
+use crate::observe::{Counters, Event, HeldMessage};
 
 pub(crate) struct Message<'a> {
     pub(crate) content: Content<'a>,
@@ -204,6 +204,10 @@ impl<'a> Message<'a> {
 /// The state that the caller keeps between the passes of one message.
 #[derive(Default)]
 pub(crate) struct History {
+    /// Shows the message's age to operators while this process has it.
+    pub(crate) held: Option<HeldMessage>,
+    /// Whether the handler asked for the delay after the last try.
+    pub(crate) is_wait_requested: bool,
     /// When the message first failed, if known.
     pub(crate) failing_since: Option<Instant>,
     /// The error of the last failed try, whether or not it cost an attempt.
@@ -256,6 +260,10 @@ pub(crate) struct LeasedRow {
     pub(crate) lost_leases: u32,
     /// The time since the message was last parked, released or replayed.
     pub(crate) waited: Option<Duration>,
+    /// The age that the message had when it was leased.
+    pub(crate) age: Duration,
+    /// Whether the handler asked for the delay with which the lease is released.
+    pub(crate) is_wait_requested: AtomicBool,
     /// Whether the handler's transaction has marked the row as done.
     pub(crate) is_done: AtomicBool,
     /// The error to write when the lease is released.

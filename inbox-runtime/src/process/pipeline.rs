@@ -76,6 +76,9 @@ pub(crate) async fn process<Db: InboxDatabase>(
     // The messages of a group that loses its leases run alone next time.
     let is_watched = group.is_single() && group.first_message().row.is_some();
     let lease = is_watched.then_some(conn.cx.settings.lease);
+    for held in group.members.iter().flat_map(|it| &it.message.history.held) {
+        held.record_run(group.handler.spec.timeout);
+    }
     let pass = async {
         let outcome = 'outcome: {
             if let Some(outcome) = resume(conn, &mut group).await {

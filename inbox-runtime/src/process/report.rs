@@ -9,6 +9,7 @@ use crate::context::Context;
 use crate::db::{ClaimKey, FailureText, InboxDatabase};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Event};
+use crate::wording::{excerpt, number};
 
 /// Runs statements within their time limit. After an error the caller must drop the session, as `?` does.
 pub(crate) async fn statement<T>(
@@ -38,9 +39,18 @@ pub(crate) fn not_stored(message: &Message<'_>, what: &str, error: &sqlx::Error)
     let (error, envelope) = (FailureText::of_error(error), message.content.original);
     let (message_id, bytes) = (envelope.id.as_deref(), envelope.payload.len());
     let alerts = &message.counters.alerts;
+    // MySQL only resets the connection if a message is above `max_allowed_packet`, so the size is the only clue.
+    let sized = format!(
+        "{} (the payload has {} bytes)",
+        excerpt(error.as_str()),
+        number(bytes as u64)
+    );
+    if let Some(held) = &message.history.held {
+        held.record_not_stored(format!("{what} failed: {sized}"));
+    }
     let what = format!("{what} failed for {}", alerts.subject().describe());
     tracing::error_span!("inbox.store", source = message.source, message_id, bytes)
-        .in_scope(|| alerts.report_fault(AlertKind::NotStored, &what, error.as_str()));
+        .in_scope(|| alerts.report_fault(AlertKind::NotStored, &what, &sized));
     message.counters.count(Event::NotStored);
     message.counters.activity.record_error(error.as_str());
     Retry::INFRASTRUCTURE

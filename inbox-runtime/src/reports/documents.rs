@@ -7,7 +7,7 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use crate::db::{Report, Subscriptions, TableSize, Timestamped};
-use crate::observe::{Alert, Counts, Histogram, IgnoredMessages, LastError};
+use crate::observe::{Alert, Counts, HeldReport, Histogram, IgnoredMessages, LastError};
 use crate::settings::Subscription;
 
 /// One process's latest report.
@@ -99,6 +99,7 @@ pub(crate) struct ConsumerReport {
     pub(crate) handlers: IndexMap<String, HandlerReport>,
     pub(crate) utilization: f64,
     pub(crate) last_error: Option<LastError>,
+    pub(crate) held: HeldReport,
 }
 
 /// One handler over a period of time.

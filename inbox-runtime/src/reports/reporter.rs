@@ -187,6 +187,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     fn next_report(&self, snapshot: &Snapshot, next_in: Option<Duration>) -> ProcessReport {
         let (health, report) = (self.cx.monitor.health(), self.report.clone());
+        let held = self.cx.monitor.held(report.limits.behind_threshold);
         let sources = health.sources.iter();
         let counters = self.handlers.iter().flat_map(|one| &one.subscriptions);
         ProcessReport {
@@ -195,7 +196,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .collect(),
             ignored: self.cx.monitor.ignored(),
             uptime: snapshot.uptime,
-            consumers: snapshot.consumers_since(&self.window_start),
+            consumers: snapshot.consumers_since(&self.window_start, held),
             backlogs: snapshot.sources_since(&self.window_start),
             next_in,
             sources: sources

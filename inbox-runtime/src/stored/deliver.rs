@@ -85,6 +85,8 @@ impl<Db: InboxDatabase> Deliverer<Db> {
             is_retry,
             lost_leases: message.lost_leases,
             waited: message.waited,
+            age: message.age,
+            is_wait_requested: false.into(),
             is_done: false.into(),
             last_error: OnceLock::new(),
         });

@@ -15,8 +15,8 @@ use super::leases::Leases;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
-    Begin, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage, Position,
-    RowKind, Session, Subscriptions,
+    Begin, Delay, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage,
+    Position, RowKind, Session, Subscriptions,
 };
 use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
@@ -53,7 +53,7 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
 enum Write {
     MarkDone,
     Remove,
-    Release(Option<Duration>, Option<FailureText>),
+    Release(Option<Delay>, Option<FailureText>),
 }
 
 impl<Db: InboxDatabase> Leaser<Db> {
@@ -220,6 +220,8 @@ impl<Db: InboxDatabase> Leaser<Db> {
     fn record(&mut self, row: &LeasedRow, disposition: Disposition) {
         let write = match disposition {
             Disposition::Nack { delay } => {
+                let is_requested = row.is_wait_requested.load(Relaxed);
+                let delay = delay.map(|time| Delay { time, is_requested });
                 Some(Write::Release(delay, row.last_error.get().cloned()))
             }
             _ if row.is_done.load(Relaxed) => None,

@@ -1,5 +1,6 @@
 //! The values that several tables store. Nothing here sends a statement.
 
+pub(super) mod age;
 pub(super) mod content;
 pub(super) mod dead_letter;
 pub(super) mod failure_text;

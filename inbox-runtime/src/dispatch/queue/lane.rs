@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 
 /// The hash of an ordering key. A collision is harmless, because it only orders two keys together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct OrderingKey(u64);
+pub(crate) struct OrderingKey(pub(crate) u64);
 
 impl OrderingKey {
     pub(crate) fn of(key: &str) -> Self {

@@ -6,7 +6,8 @@ use inbox_core::MessageId;
 
 use super::dead_letter;
 use super::reclaim::{commit_without_claim, reclaim};
-use crate::db::{InboxDatabase, Recipients, Session, WaitingMessage};
+use crate::db::{Delay, InboxDatabase, Recipients, Session, WaitingMessage};
+use crate::observe::HeldMessage;
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
@@ -42,8 +43,18 @@ pub(crate) async fn park<Db: InboxDatabase>(
         content: member.message.content,
     };
     let mut rows = session.messages();
-    let error = member.message.history.last_error.as_ref();
-    storing::<Db, _>(&member.message, PARKING, rows.park(&waiting, delay, error)).await?;
+    let history = &*member.message.history;
+    let age = history
+        .held
+        .as_ref()
+        .map(HeldMessage::age)
+        .unwrap_or_default();
+    let delay = Delay {
+        time: delay,
+        is_requested: history.is_wait_requested,
+    };
+    let parking = rows.park(&waiting, age, delay, history.last_error.as_ref());
+    storing::<Db, _>(&member.message, PARKING, parking).await?;
     commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)
 }

@@ -148,6 +148,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
             ("not_before", Time, Sometimes),
             ("done_at", Time, Sometimes),
             ("delayed_since", Time, Sometimes),
+            ("requested_until", Time, Sometimes),
             ("is_retry", Integer(4), ByDefault("1")),
             ("lost_leases", Integer(4), ByDefault("0")),
             ("created_at", Time, Sometimes),

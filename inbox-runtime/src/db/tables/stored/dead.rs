@@ -77,7 +77,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .text(entry.message_type.as_deref())
             .time(key.created_at)
             .text(None)
-            .id(letter.caused_by.as_deref());
+            .id(letter.caused_by.as_deref())
+            .integer(0)
+            .integer(false);
         let is_queued = park
             .execute(self.conn)
             .await

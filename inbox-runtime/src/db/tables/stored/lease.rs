@@ -8,6 +8,7 @@ use inbox_core::__internal::InvalidDocument;
 
 use super::kind::RowKind;
 use super::message::StoredKey;
+use super::park::Delay;
 use super::rows::{BATCH_SIZE, StoredRows};
 use super::subscriptions::Subscriptions;
 use crate::db::driver::begin::Begin;
@@ -104,6 +105,8 @@ pub(crate) struct LeasedMessage {
     pub(crate) lost_leases: u32,
     /// The time since it was parked, released or replayed, if it ever was.
     pub(crate) waited: Option<Duration>,
+    /// The time since it was written, or since its last deliberate wait ended.
+    pub(crate) age: Duration,
     /// Its position among the due rows, or an earlier position if the statement does not return the due time.
     pub(crate) position: Position,
 }
@@ -123,6 +126,7 @@ impl LeasedMessage {
             caused_by: row.optional_text(5)?,
             lost_leases: row.integer(6)?,
             waited: row.optional_integer(7)?.map(time),
+            age: time(row.integer(9)?),
             position: Position::new(row.integer(8)?, id),
         })
     }
@@ -225,16 +229,25 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     pub(crate) async fn release(
         &mut self,
         leases: &[Lease],
-        delay: Option<Duration>,
+        delay: Option<Delay>,
         error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
         let released = released();
-        let changes = match delay.map(|delay| Db::now_plus(&delay.as_micros().to_string())) {
-            Some(due) => format!(
-                "{released}, is_retry = 1, stored_at = {0}, delayed_since = COALESCE(delayed_since, {0}), \
-                 next_attempt_at = {due}",
-                Db::CURRENT_TIME
-            ),
+        let changes = match delay {
+            Some(Delay { time, is_requested }) => {
+                let due = Db::now_plus(&time.as_micros().to_string());
+                let requested_until = if is_requested {
+                    &due
+                } else {
+                    "requested_until"
+                };
+                // MySQL assigns from left to right, so `delayed_since` must read `stored_at` before it changes.
+                format!(
+                    "{released}, is_retry = 1, delayed_since = COALESCE(delayed_since, stored_at), stored_at = {}, \
+                     next_attempt_at = {due}, requested_until = {requested_until}",
+                    Db::CURRENT_TIME
+                )
+            }
             None => format!("{released}, {}", old_place::<Db>()),
         };
         let unlocked = self.unlocked(&are_held(leases)).await?;

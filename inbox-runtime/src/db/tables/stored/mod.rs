@@ -45,7 +45,7 @@ pub(crate) use kind::RowKind;
 pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
-pub(crate) use park::WaitingMessage;
+pub(crate) use park::{Delay, WaitingMessage};
 #[cfg(feature = "admin")]
 pub use reassign::{ReassignReport, Reassignment};
 pub(crate) use receipt::{StoreOutcome, StoredCopy};

@@ -9,6 +9,14 @@ use crate::db::values::content::Content;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::IS_OPEN;
 
+/// The time until a row's next attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Delay {
+    pub(crate) time: Duration,
+    /// Whether the handler asked for it, with `postpone` or `retry_after`.
+    pub(crate) is_requested: bool,
+}
+
 /// A message to store or park.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WaitingMessage<'a> {
@@ -18,11 +26,12 @@ pub(crate) struct WaitingMessage<'a> {
 }
 
 impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Parks a message for `delay`. An unfinished row with the same key stays unchanged.
+    /// Parks a message that was received `age` ago. An unfinished row with the same key stays unchanged.
     pub(crate) async fn park(
         &mut self,
         message: &WaitingMessage<'_>,
-        delay: Duration,
+        age: Duration,
+        delay: Delay,
         error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
         message
@@ -31,11 +40,13 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .text(message.source)
             .text(message.content.document().as_str())
             .bytes(&message.content.original.payload)
-            .integer(delay.as_micros())
+            .integer(delay.time.as_micros())
             .text(message.content.message_type().as_deref())
             .time(message.key.created_at)
             .text(error.map(FailureText::as_str))
             .id(message.content.caused_by)
+            .integer(age.as_micros())
+            .integer(delay.is_requested)
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;

@@ -292,8 +292,10 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .map(|row| row.integer(0))
             .collect::<Result<_, _>>()?;
         let (last, now) = (ids.last().copied(), Db::CURRENT_TIME);
+        // The message's age counts from these times, so one that was scheduled for next week is not a week old.
         let due = format!(
-            "next_attempt_at = {now}, not_before = CASE WHEN not_before <= {now} THEN not_before END"
+            "next_attempt_at = {now}, not_before = CASE WHEN not_before > {now} THEN {now} ELSE not_before END, \
+             requested_until = CASE WHEN requested_until > {now} THEN {now} ELSE requested_until END"
         );
         let rows = format!("{} AND {}", has_id(ids), is_delayed::<Db>(filter));
         Ok((self.update(&due, &rows).await?, last))
