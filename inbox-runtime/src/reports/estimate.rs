@@ -43,7 +43,8 @@ pub enum CatchUp {
     /// The backlog will be gone in about this time.
     #[serde(rename = "catching_up", with = "crate::serde_time")]
     In(Duration),
-    /// Apart from dead letters, the backlog is not shrinking, or by less than 5% of the throughput.
+    /// The backlog is not shrinking, or by less than 5% of the throughput. Only processed messages and duplicates
+    /// count, and not those that leave the backlog to wait for a retry or as dead letters.
     NotCatchingUp,
 }
 
@@ -82,6 +83,9 @@ pub(crate) struct Load {
     wait: Duration,
     /// The dead letters per second. They shrink the backlog, but that is not catching up.
     dead_per_second: f64,
+    /// The messages per second that leave the backlog for good. With a missing column, a queue drains quickly although
+    /// this is zero, because every message is parked.
+    progress_per_second: Option<f64>,
     /// `None` if the consumer is paused or not running. Those states have their own alerts.
     limits: Option<Limits>,
 }
@@ -102,6 +106,7 @@ impl Load {
             is_capped: due.count >= Some(OutboxSize::MAX_COUNT),
             wait: all().map(wait).max().unwrap_or_default(),
             dead_per_second: 0.0,
+            progress_per_second: None,
             limits,
         }
     }
@@ -114,6 +119,11 @@ impl Load {
 
     pub(super) const fn with_dead_letters(mut self, per_second: f64) -> Self {
         self.dead_per_second = per_second;
+        self
+    }
+
+    pub(super) const fn with_progress(mut self, per_second: f64) -> Self {
+        self.progress_per_second = Some(per_second);
         self
     }
 
@@ -240,7 +250,13 @@ impl Trend {
         };
         let observed = elapsed(start, end);
         let dead = load.dead_per_second * observed.as_secs_f64();
-        let drained = (before.saturating_sub(now) as f64 - dead).max(0.0);
+        // The rate is an average over the window, even if all of its messages finished in a shorter observation.
+        let progress = load
+            .progress_per_second
+            .map_or(f64::INFINITY, |it| it * observed.max(window).as_secs_f64());
+        let drained = (before.saturating_sub(now) as f64 - dead)
+            .min(progress)
+            .max(0.0);
         let estimate = seconds(observed.as_secs_f64() * now as f64 / drained);
         if observed < window / 4 {
             // Samples that are close together may come from the same report.

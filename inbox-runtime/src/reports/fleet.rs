@@ -77,14 +77,21 @@ impl Consumer<'_> {
         let unknown = (!self.is_reported).then(Backlog::default);
         let sources = Vec::from_iter(self.sources.values().copied().chain(unknown));
         // A message that reached no handler may have been meant for this consumer.
-        let processes = self.running.iter().map(|(process, _)| process);
-        let unrouted = processes.filter_map(|process| process.consumers.get(""));
-        let dead = unrouted.fold(self.sum(|it| it.dead_per_second), |sum, it| {
-            sum + it.dead_per_second
-        });
+        let with_unrouted = |figure: fn(&ConsumerReport) -> f64| {
+            let unrouted = self
+                .running
+                .iter()
+                .filter_map(|(it, _)| it.consumers.get(""));
+            unrouted.fold(self.sum(figure), |sum, it| sum + figure(it))
+        };
+        // A source's backlog also has the types that this consumer does not take.
+        let leaving: f64 = sources.iter().map(|it| it.per_second).sum();
+        let of_others = (leaving - with_unrouted(|it| it.settled_per_second)).max(0.0);
+        let succeeding = self.sum(|it| it.finished_per_second - it.dead_per_second);
         Load::new(&sources, self.in_database(), limits.filter(|_| !is_paused))
             .with_running(self.stored.running)
-            .with_dead_letters(dead)
+            .with_dead_letters(with_unrouted(|it| it.dead_per_second))
+            .with_progress(succeeding + of_others)
     }
 
     /// Returns the handlers that were active in the last window, the busiest first.
