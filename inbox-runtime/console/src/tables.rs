@@ -104,6 +104,12 @@ pub(super) fn handlers(consumer: &ConsumerStatus) -> Table {
     let rows = consumer.handlers.iter().map(|handler| {
         [
             ("handler", Cell::text(&handler.name)),
+            (
+                "last message",
+                handler
+                    .last_message_at
+                    .map_or(Cell::text("none since startup"), Time),
+            ),
             ("processed", Number(handler.counts.processed)),
             ("failed attempts", if_any(handler.counts.failures, Number)),
             ("dead letters", if_any(handler.counts.dead_letters, Number)),
@@ -114,7 +120,7 @@ pub(super) fn handlers(consumer: &ConsumerStatus) -> Table {
             ),
         ]
     });
-    Table::new("Recently active handlers", "", rows)
+    Table::new("Handlers", "", rows)
 }
 
 pub(super) fn backlog(count: Option<u64>, is_partial: bool) -> Cell {

@@ -59,7 +59,7 @@ pub struct ConsumerStatus {
     pub p99: Option<Duration>,
     /// How busy the consumer keeps the workers that it may use, from 0 to 1, or `None` if it is not running.
     pub utilization: Option<f64>,
-    /// The handlers that were recently active, the busiest first.
+    /// The handlers of the running processes, the busiest first.
     pub handlers: Vec<HandlerStatus>,
     /// The estimated time until the backlog is gone.
     pub catch_up: CatchUp,

@@ -93,7 +93,10 @@ fn describe(name: &str, consumer: &Consumer<'_>, since: SystemTime, hour: &[Buck
         _ => String::new(),
     };
     let busy = percent_busy(consumer);
-    let Some(busiest) = HandlerStatus::all_of(consumer).into_iter().next() else {
+    let Some(busiest) = HandlerStatus::all_of(consumer)
+        .into_iter()
+        .find(|it| it.share > 0.0 || it.mean.is_some())
+    else {
         return "has run no handler recently".to_owned();
     };
     let speed = match busiest.mean {

@@ -1,6 +1,6 @@
 //! The counts and times of each handler.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::reports::documents::{HandlerReport, MessageCounts};
 use crate::reports::fleet::Consumer;
@@ -28,6 +28,9 @@ pub struct HandlerStatus {
     pub mean: Option<Duration>,
     /// Its part of the time for which the consumer kept workers busy, from 0 to 1.
     pub share: f64,
+    /// When it last got a message or a retry, or `None` if it has had none since the running processes started.
+    #[serde(with = "crate::serde_time")]
+    pub last_message_at: Option<SystemTime>,
 }
 
 impl HandlerStatus {
@@ -37,6 +40,7 @@ impl HandlerStatus {
         let status = |(name, report): (&str, HandlerReport)| Self {
             name: name.to_owned(),
             counts: report.counts,
+            last_message_at: consumer.last_messages.get(name).copied().flatten(),
             mean: report
                 .time
                 .checked_div(report.calls.try_into().unwrap_or(u32::MAX)),

@@ -32,6 +32,7 @@ pub(crate) struct ProcessReport {
     pub(crate) backlogs: IndexMap<String, SourceReport>,
     /// The number of deliveries for each subscription since the process started.
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
+    pub(crate) handlers: Vec<RegisteredHandler>,
     pub(crate) ignored: Vec<IgnoredMessages>,
     /// The subscriptions of inline handlers.
     pub(crate) inline: BTreeSet<Subscription>,
@@ -102,6 +103,20 @@ pub(crate) struct ConsumerReport {
     pub(crate) utilization: f64,
     pub(crate) last_error: Option<LastError>,
     pub(crate) held: HeldReport,
+}
+
+/// One handler of one process, whether or not it has been active.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RegisteredHandler {
+    pub(crate) consumer: String,
+    /// Its [name and place](crate::observe::Subject::handler).
+    pub(crate) name: String,
+    /// Its `from` and `on` options. An empty list takes everything.
+    pub(crate) sources: Vec<String>,
+    pub(crate) types: Vec<String>,
+    /// The time since it got a message, if it has.
+    pub(crate) idle_for: Option<Duration>,
 }
 
 /// One handler over a period of time.

@@ -40,6 +40,17 @@ impl<'r> Fleet<'r> {
                     .extend(row.is_running(now).then_some((&row.report, own)));
             }
         }
+        for row in reports.iter().filter(|it| it.is_running(now)) {
+            for handler in &row.report.handlers {
+                let consumer = consumers.entry(&handler.consumer).or_default();
+                let last = consumer.last_messages.entry(&handler.name).or_default();
+                *last = (*last).max(
+                    handler
+                        .idle_for
+                        .and_then(|it| row.written_at.checked_sub(it)),
+                );
+            }
+        }
         for (name, backlog) in stored {
             if backlog.due + backlog.running + backlog.blocked > 0 {
                 consumers.entry(name).or_default().stored = *backlog;
@@ -67,6 +78,8 @@ pub(crate) struct Consumer<'r> {
     /// The backlog of each of its [queues](Fleet::queues).
     pub(crate) sources: IndexMap<String, Backlog>,
     pub(crate) stored: StoredBacklog,
+    /// When each handler of the running processes last got a message.
+    pub(crate) last_messages: IndexMap<&'r str, Option<SystemTime>>,
     /// Whether any report has the consumer. Otherwise its sources are unknown.
     is_reported: bool,
 }
@@ -94,9 +107,13 @@ impl Consumer<'_> {
             .with_progress(succeeding + of_others)
     }
 
-    /// Returns the handlers that were active in the last window, the busiest first.
+    /// Returns the activity of each handler in the last window, the busiest first.
     pub(crate) fn handlers(&self) -> IndexMap<&str, HandlerReport> {
-        let mut all = IndexMap::<_, HandlerReport>::new();
+        let idle = self
+            .last_messages
+            .keys()
+            .map(|name| (*name, HandlerReport::default()));
+        let mut all = IndexMap::<_, _>::from_iter(idle);
         for (name, report) in self.running.iter().flat_map(|(_, own)| &own.handlers) {
             all.entry(name.as_str()).or_default().add(report);
         }

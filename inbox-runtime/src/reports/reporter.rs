@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use indexmap::IndexMap;
 use tokio_util::sync::CancellationToken;
 
-use super::documents::{Limits, ProcessReport, TablesReport, elapsed};
+use super::documents::{Limits, ProcessReport, RegisteredHandler, TablesReport, elapsed};
 use super::estimate::Trends;
 use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
@@ -194,6 +194,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             subscriptions: counters
                 .map(|one| (one.subscription.clone(), one.deliveries.load(Relaxed)))
                 .collect(),
+            handlers: self.handlers.iter().map(|it| describe(it)).collect(),
             ignored: self.cx.monitor.ignored(),
             uptime: snapshot.uptime,
             consumers: snapshot.consumers_since(&self.window_start, held),
@@ -323,6 +324,17 @@ impl<Db: InboxDatabase> Reporter<Db> {
             let detail = gaps.swap_remove(source).map(|(_, detail)| detail);
             alerts.set(AlertKind::MessagesMissed, detail);
         }
+    }
+}
+
+fn describe<Db: InboxDatabase>(handler: &Registered<Db>) -> RegisteredHandler {
+    let owned = |names: &[&str]| names.iter().copied().map(str::to_owned).collect();
+    RegisteredHandler {
+        consumer: handler.spec.consumer.to_owned(),
+        name: Subject::handler(&handler.spec).handler.unwrap_or_default(),
+        sources: owned(handler.spec.from),
+        types: owned(handler.spec.on),
+        idle_for: handler.counters.held.idle_for(),
     }
 }
 
