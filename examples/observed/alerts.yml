@@ -3,6 +3,14 @@
 groups:
   - name: inbox
     rules:
+      # This covers every message that stays unfinished for longer than `behind_threshold`, whatever the cause.
+      - alert: InboxNeedsAttention
+        expr: max by (job) (inbox_needs_attention) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The inbox of {{ $labels.job }} needs attention. Run `inbox status`."
+
       - alert: InboxDeadLetters
         expr: max by (job) (inbox_dead_letters) > 0
         labels: { severity: warning }
@@ -47,13 +55,6 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "No process of {{ $labels.job }} is running."
-
-      - alert: InboxMessagesWait
-        expr: max by (job) (inbox_waiting_oldest_seconds) > 3600
-        for: 10m
-        labels: { severity: warning }
-        annotations:
-          summary: "A message has waited for {{ $value | humanizeDuration }}. Run `inbox waiting list`."
 
       # Keep the limit at or above twice the purge interval.
       - alert: InboxTablesGrow

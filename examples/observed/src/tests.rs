@@ -285,6 +285,8 @@ mod slow {
         assert!(include_str!("../alerts.test.yml").contains(autoscaler));
         answers(&format!("{autoscaler} == 0")).await;
         answers("inbox_dead_letters == 1").await;
+        answers("inbox_needs_attention == 1").await;
+        answers(&format!("inbox_consumer_oldest_seconds{{{billing}}} == 0")).await;
         answers(r#"ALERTS{alertname="InboxDeadLetters", alertstate="firing"}"#).await;
 
         // Simulate a duplicate that arrives on day 14 of a 15-day retention.

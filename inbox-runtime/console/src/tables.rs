@@ -34,10 +34,6 @@ pub(super) fn unfinished(found: &Unfinished) -> Table {
     let row = [
         ("dead letters", if_any(found.dead_letters, Count)),
         ("waiting", if_any(found.waiting, Count)),
-        (
-            "longest overdue",
-            unless_none(found.oldest_waiting.as_secs(), found.oldest_waiting),
-        ),
         ("blocked keys", if_any(found.blocked_keys, Count)),
         ("outbox unsent", if_any(unsent, Count)),
         ("outbox lag", unless_none(unsent, outbox.lag)),
@@ -59,6 +55,7 @@ pub(super) fn consumers(status: &Status) -> Table {
                     consumer_state(status, name, consumer)
                 },
             ),
+            ("oldest", oldest(consumer)),
             (
                 "backlog",
                 backlog(consumer.backlog, consumer.is_backlog_partial),
@@ -82,10 +79,14 @@ pub(super) fn consumer_state(status: &Status, name: &str, consumer: &ConsumerSta
         alerts.any(|it| it.kind == kind && concerns(it, name, consumer))
     };
     match consumer.state {
-        ConsumerState::Running | ConsumerState::Behind if has(AlertKind::SourceDown) => {
+        ConsumerState::Running | ConsumerState::Behind | ConsumerState::Overdue
+            if has(AlertKind::SourceDown) =>
+        {
             State("source down", false)
         }
-        ConsumerState::Running | ConsumerState::Behind if has(AlertKind::SchemaMismatch) => {
+        ConsumerState::Running | ConsumerState::Behind | ConsumerState::Overdue
+            if has(AlertKind::SchemaMismatch) =>
+        {
             State("schema mismatch", false)
         }
         ConsumerState::Running if has(AlertKind::BlockedKeys) => State("blocked keys", false),
@@ -93,9 +94,11 @@ pub(super) fn consumer_state(status: &Status, name: &str, consumer: &ConsumerSta
         ConsumerState::Running => State("running", true),
         ConsumerState::Failing => State("failing", false),
         ConsumerState::Behind => State("behind", false),
+        ConsumerState::Overdue => State("overdue", false),
         ConsumerState::Paused => State("paused", false),
         ConsumerState::BreakerOpen => State("breaker open", false),
         ConsumerState::NotRunning => State("not running", false),
+        ConsumerState::NotReporting => State("not reporting", false),
         other => Cell::debug(other),
     }
 }
@@ -121,6 +124,12 @@ pub(super) fn handlers(consumer: &ConsumerStatus) -> Table {
         ]
     });
     Table::new("Handlers", "", rows)
+}
+
+pub(super) fn oldest(consumer: &ConsumerStatus) -> Cell {
+    consumer
+        .oldest
+        .map_or_else(|| Figure("unknown".to_owned()), Span)
 }
 
 pub(super) fn backlog(count: Option<u64>, is_partial: bool) -> Cell {

@@ -250,6 +250,7 @@ CREATE INDEX inbox_steps_written_at ON inbox_steps (consumer_name, written_at) W
 --   checkpoint the newest part of the history, and the counters that it includes; the next merge is due at expires_at
 --   trends     each consumer's recent backlog, and since when it has been behind
 --   counts     the number of unfinished messages, as of the last merge
+--   verdict    the alerts as of the last merge, without error texts; each process adds them to its health
 --   purge      where the purge continues among the rows that it has kept; its next run is due at expires_at
 --   tables     the latest table statistics; the next are due at expires_at
 --   gap        the latest messages that a source missed in one stream or partition; never expires

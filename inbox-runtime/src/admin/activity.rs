@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use super::behind::behind_alert;
+use super::behind::explain_behind;
 use super::handlers::HandlerStatus;
 use super::{Admin, AdminError};
 use crate::db::{InboxDatabase, RowCounts, Timestamped};
-use crate::observe::{Alert, AlertKind, LastError};
+use crate::observe::{AlertKind, LastError};
 use crate::reports::documents::{MessageCounts, ProcessReport, elapsed};
 use crate::reports::estimate::{CatchUp, Trends};
 use crate::reports::fleet::{Fleet, Queue};
@@ -37,6 +37,14 @@ pub struct ConsumerStatus {
     pub state: ConsumerState,
     /// The number of processes that are running this consumer.
     pub processes: u64,
+    /// The age of the oldest unfinished message. It is zero if there is none, and `None` if no running process reports
+    /// the consumer and none of its messages is in the database.
+    ///
+    /// It counts from when the inbox received the message, or from when it was scheduled for or replayed. It is a lower
+    /// bound that leaves out dead letters, and messages that the inbox has not received. It includes deliberate waits,
+    /// so an old message is not always [overdue](crate::InboxBuilder::behind_threshold).
+    #[serde(with = "crate::serde_time")]
+    pub oldest: Option<Duration>,
     /// The messages that wait in the consumer's [`sources`](Self::sources), plus those that are [`due`](Self::due) or
     /// running.
     ///
@@ -91,15 +99,19 @@ impl ConsumerStatus {
 pub enum ConsumerState {
     /// An operator has [paused](crate::admin::Admin::pause) the consumer.
     Paused,
-    /// No process is running the consumer.
-    #[default]
+    /// The consumer's last process has shut down.
     NotRunning,
+    /// Its last process has stopped reporting without a shutdown, or none has reported it in the last hour.
+    #[default]
+    NotReporting,
     /// The [circuit breaker](crate::config::CircuitBreaker) of one of its handlers is open in at least one process.
     BreakerOpen,
     /// One of its handlers is [failing](crate::monitor::AlertKind::Failing) in at least one process.
     Failing,
     /// The consumer is [behind](crate::monitor::AlertKind::Behind).
     Behind,
+    /// One of its messages is [overdue](crate::monitor::AlertKind::Overdue).
+    Overdue,
     /// The consumer is running.
     Running,
 }
@@ -140,7 +152,9 @@ pub struct SourceStatus {
 pub(super) struct Activity {
     pub(super) consumers: BTreeMap<String, ConsumerStatus>,
     pub(super) sources: BTreeMap<String, SourceStatus>,
-    pub(super) alerts: Vec<Alert>,
+    pub(super) trends: Trends,
+    /// The explanation for each consumer that is behind.
+    pub(super) behind: BTreeMap<String, String>,
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
@@ -149,20 +163,19 @@ impl<Db: InboxDatabase> Admin<Db> {
         &self,
         reports: &[Timestamped<ProcessReport>],
         counts: &RowCounts,
+        paused: &BTreeSet<String>,
         now: SystemTime,
     ) -> Result<Activity, AdminError> {
-        let mut paused = self.consumer_rows().await?;
-        paused.retain(|it| it.paused_at.is_some());
         let mut trends: Trends = self.latest_report().await?;
         let hour = self.buckets(Resolution::Minute, reports, now).await?;
 
         let mut fleet = Fleet::new(reports, &counts.backlogs, now);
-        for record in &paused {
-            fleet.consumers.entry(&record.name).or_default();
+        for name in paused.iter().chain(counts.oldest.keys()) {
+            fleet.consumers.entry(name).or_default();
         }
         let mut activity = Activity::default();
         for (&name, consumer) in &fleet.consumers {
-            let is_paused = paused.iter().any(|it| it.name == name);
+            let is_paused = paused.contains(name);
             let (load, mut trend) = (
                 consumer.load(is_paused),
                 trends.swap_remove(name).unwrap_or_default(),
@@ -177,7 +190,13 @@ impl<Db: InboxDatabase> Admin<Db> {
             let state = if is_paused {
                 ConsumerState::Paused
             } else if consumer.running.is_empty() {
-                ConsumerState::NotRunning
+                match reports
+                    .iter()
+                    .find(|it| it.report.consumers.contains_key(name))
+                {
+                    Some(last) if !last.is_silent(now) => ConsumerState::NotRunning,
+                    _ => ConsumerState::NotReporting,
+                }
             } else if consumer.has_alert(name, AlertKind::BreakerOpen) {
                 ConsumerState::BreakerOpen
             } else if consumer.has_alert(name, AlertKind::Failing) {
@@ -194,6 +213,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             let status = ConsumerStatus {
                 state,
                 processes: consumer.running.len() as u64,
+                oldest: None,
                 backlog: load.backlog(),
                 is_backlog_partial: load.is_partial(),
                 due: consumer.stored.due,
@@ -211,9 +231,11 @@ impl<Db: InboxDatabase> Admin<Db> {
             };
             if !name.is_empty() || status.last_hour().dead_letters > 0 {
                 activity.consumers.insert(name.to_owned(), status);
+                let explanation = explain_behind(name, &fleet, &trend, &hour);
                 activity
-                    .alerts
-                    .extend(behind_alert(name, &fleet, &trend, &hour));
+                    .behind
+                    .extend(explanation.map(|it| (name.to_owned(), it)));
+                activity.trends.insert(name.to_owned(), trend);
             }
         }
         for (name, queue) in &fleet.queues {

@@ -1,21 +1,21 @@
-//! The alert for a consumer that is behind, which says by how much and why.
+//! Explains by how much a consumer is behind, and why.
 
 use std::time::SystemTime;
 
 use super::handlers::HandlerStatus;
 use crate::db::OutboxSize;
-use crate::observe::{Alert, AlertKind, Histogram, Subject};
+use crate::observe::{AlertKind, Histogram};
 use crate::reports::estimate::{CatchUp, Trend};
 use crate::reports::fleet::{Consumer, Fleet, Reader};
 use crate::reports::history::Bucket;
 use crate::wording::{latency, number, span};
 
-pub(super) fn behind_alert(
+pub(super) fn explain_behind(
     name: &str,
     fleet: &Fleet<'_>,
     trend: &Trend,
     hour: &[Bucket],
-) -> Option<Alert> {
+) -> Option<String> {
     let (since, consumer) = (trend.behind_since()?, fleet.consumers.get(name)?);
     let sources = consumer.sources.iter().map(|(key, it)| (Some(key), *it));
     let (source, backlog) = sources
@@ -47,14 +47,8 @@ pub(super) fn behind_alert(
         }
         _ => format!("it {}", describe(name, consumer, since, hour)),
     };
-    let detail = format!(
-        "the consumer `{name}` is behind: {count} messages {place} ({work}{outlook}); {cause}"
-    );
-    Some(Alert::new(
-        AlertKind::Behind,
-        Subject::consumer(name),
-        Some(since),
-        detail,
+    Some(format!(
+        "{count} messages {place} ({work}{outlook}); {cause}"
     ))
 }
 

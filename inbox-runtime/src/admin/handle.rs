@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -11,17 +11,18 @@ use inbox_core::schema::Tables;
 use sqlx::Pool;
 use tokio::sync::Mutex;
 
+use super::AdminError;
 use super::pool::UncachedPool;
 use super::validate::check_name;
-use super::{AdminError, TableStats};
 use crate::connection::ConnectionGuard;
 use crate::context::Context;
 use crate::db::{
     AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions, RowCounts,
-    SessionConfig, Severity, without_statement_cache,
+    SessionConfig, Severity, Timestamped, without_statement_cache,
 };
 use crate::maintenance::inspect;
 use crate::observe::Clock;
+use crate::reports::documents::TablesReport;
 
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,12 +73,10 @@ pub struct Admin<Db: InboxDatabase> {
     /// The options of a transaction.
     pub(super) begin: Begin,
     /// Table statistics that `status` measured because no inbox had reported recent ones.
-    pub(super) cached_stats: Arc<Mutex<Option<CachedStats>>>,
+    pub(super) cached_stats: Arc<Mutex<Option<Timestamped<TablesReport>>>>,
     /// The same for the counts of unfinished rows.
     pub(super) cached_counts: Arc<Mutex<Option<Arc<RowCounts>>>>,
 }
-
-type CachedStats = (Instant, Vec<TableStats>);
 
 /// The result of [`Admin::check`].
 ///

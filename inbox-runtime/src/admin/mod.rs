@@ -24,6 +24,7 @@ mod local;
 mod lost_partitions;
 mod messages;
 mod outbox;
+mod overdue;
 mod partitions;
 mod pool;
 #[cfg(not(test))]

@@ -1,20 +1,21 @@
 //! The status of all processes, built from their reports.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt as _;
 
-use super::alerts::{merge, not_running, partly_deployed, purge_behind, stopped_with};
-use super::{Admin, AdminError, ConsumerStatus, SourceStatus, TableStats};
+use super::alerts::stopped_with;
+use super::{Admin, AdminError, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
-use crate::observe::{Alert, IgnoredMessages};
+use crate::observe::{Alert, AlertKind, IgnoredMessages};
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::reporter::measure;
+use crate::reports::verdict::{Facts, Verdict, judge};
 use crate::settings::Subscription;
 
-/// How long a process is listed after its last report, and how long table statistics are reused.
+/// How long a process is listed after its last report.
 const MAX_AGE: Duration = Duration::from_mins(10);
 
 /// The state of every inbox that uses these tables. Returned by [`Admin::status`].
@@ -38,6 +39,11 @@ pub struct Status {
     /// The problems that need an operator's attention: those that running processes report, and those in the tables.
     /// Each is listed once, however many processes have it, and the [most urgent](crate::monitor::AlertKind) first.
     pub alerts: Vec<Alert>,
+    /// The recorded consumers that no process has reported in the last hour. The lack of alerts says nothing about the
+    /// messages that they have not stored.
+    ///
+    /// This is no alert, because it is normal for a consumer that was retired, or whose reports are turned off.
+    pub unreported_consumers: Vec<String>,
     /// The subscriptions that have received no messages since the running processes started.
     ///
     /// This is normal for a rare message type, but it can also indicate a wrong `on`, `from` or queue name.
@@ -51,8 +57,8 @@ pub struct Status {
     /// database's clock.
     #[serde(with = "crate::serde_time")]
     pub counted_at: SystemTime,
-    /// The consumers that reported in the last hour, are paused, or have due messages. Messages without a handler are
-    /// counted under an empty name.
+    /// The consumers that reported in the last hour, are paused, or have unfinished rows. Messages without a handler
+    /// are counted under an empty name.
     pub consumers: BTreeMap<String, ConsumerStatus>,
     /// The sources of those consumers, by name. A queue appears once, even if processes have different names for it.
     /// Different queues with the same name are numbered, as in `orders (2)`.
@@ -95,7 +101,7 @@ pub struct ProcessStatus {
     pub has_relay: bool,
     /// Whether one of its handlers runs in stored mode.
     pub has_stored_handlers: bool,
-    /// The process's [`Health::alerts`](crate::monitor::Health::alerts).
+    /// The alerts that the process has raised itself.
     pub alerts: Vec<Alert>,
 }
 
@@ -151,16 +157,54 @@ impl<Db: InboxDatabase> Admin<Db> {
         let now = self.now().await?;
         let mut reports = self.reports::<ProcessReport>(u32::MAX).await?;
         reports.retain(|it| it.age(now) < ProcessReport::LIFETIME);
-        let (tables, measured_at) = match self.recent_table_stats(now).await {
-            Err(_) if node_alert.is_some() => (Vec::new(), now),
-            stats => stats?,
+        let tables = match self.recent_tables(now).await {
+            Err(_) if node_alert.is_some() => None,
+            measured => Some(measured?),
         };
         let running = running_reports(&reports, now);
         let counts = self.counts(!running.is_empty()).boxed().await?;
-        let activity = self.activity(&reports, &counts, now).boxed().await?;
+        let records = self.consumer_rows().await?;
+        let paused = records.iter().filter(|it| it.paused_at.is_some());
+        let paused = BTreeSet::from_iter(paused.map(|it| it.name.clone()));
+        let mut activity = self
+            .activity(&reports, &counts, &paused, now)
+            .boxed()
+            .await?;
+        let facts = &Facts {
+            now,
+            reports: &reports,
+            counts: &counts,
+            trends: &activity.trends,
+            paused: &paused,
+            tables: tables.as_ref(),
+            judged_at: self
+                .reports::<Verdict>(1)
+                .await?
+                .pop()
+                .map(|it| it.written_at),
+        };
+        for (name, consumer) in &mut activity.consumers {
+            consumer.oldest = facts.oldest(name);
+            if consumer.state == ConsumerState::Running && facts.overdue(name).is_some() {
+                consumer.state = ConsumerState::Overdue;
+            }
+        }
+        let is_reported = |name: &String| {
+            reports
+                .iter()
+                .any(|it| it.report.consumers.contains_key(name))
+        };
         let mut status = Status {
             installation: self.installation_of(&running).await?,
-            alerts: Vec::new(),
+            alerts: self
+                .alerts(facts, node_alert, &activity.behind)
+                .boxed()
+                .await?,
+            unreported_consumers: records
+                .into_iter()
+                .map(|it| it.name)
+                .filter(|it| !is_reported(it))
+                .collect(),
             unused_subscriptions: Vec::new(),
             ignored: ignored(&reports),
             unfinished: counts.unfinished,
@@ -168,24 +212,41 @@ impl<Db: InboxDatabase> Admin<Db> {
             consumers: activity.consumers,
             sources: activity.sources,
             processes: Vec::new(),
-            tables,
+            tables: tables.map(|it| table_stats(&it.report)).unwrap_or_default(),
         };
         status.add_reports(&reports, now);
-        let found = [
-            Vec::from_iter(node_alert),
-            self.gap_alerts().await?,
-            not_running(&reports, now),
-            activity.alerts,
-            partly_deployed(&running),
-            self.dead_letter_alerts(&counts).boxed().await?,
-            self.blocked_alerts(&counts, &running).boxed().await?,
-            self.outbox_alerts(&counts, &running).boxed().await?,
-            self.consumer_alerts(&running).await?,
-            self.waiting_alerts(&counts.stalled, &running).await?,
-            Vec::from_iter(purge_behind(&status.tables, measured_at, &reports)),
-        ];
-        status.alerts = merge(found.concat(), &running);
         Ok(status)
+    }
+
+    /// Reaches the verdict, and adds what explains each alert.
+    async fn alerts(
+        &self,
+        facts: &Facts<'_>,
+        node_alert: Option<Alert>,
+        behind: &BTreeMap<String, String>,
+    ) -> Result<Vec<Alert>, AdminError> {
+        let mut found = Vec::from_iter(node_alert);
+        found.extend(self.gap_alerts().await?);
+        found.extend(self.consumer_alerts(&facts.running()).await?);
+        let mut alerts = judge(facts, found);
+        for alert in alerts.iter_mut().filter(|it| it.kind == AlertKind::Behind) {
+            let explanation = alert
+                .subject
+                .consumer
+                .as_ref()
+                .and_then(|it| behind.get(it));
+            alert.detail.extend(explanation.map(|it| format!(": {it}")));
+        }
+        self.explain_overdue(&mut alerts, facts).boxed().await?;
+        self.name_obstacles(&mut alerts, facts).boxed().await;
+        self.explain_dead_letters(&mut alerts, facts.counts)
+            .boxed()
+            .await?;
+        self.explain_blocked(&mut alerts, facts.counts)
+            .boxed()
+            .await?;
+        self.explain_outbox(&mut alerts, facts).boxed().await?;
+        Ok(alerts)
     }
 
     /// Returns a name that tells this installation from others, such as `staging, localhost:5433/shop, server 10.0.3.7`.
@@ -245,31 +306,32 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// Returns an error if a query fails.
     pub async fn table_stats(&self) -> Result<Vec<TableStats>, AdminError> {
-        let report = self
-            .read(|conn, statements| Box::pin(measure::<Db>(conn, *statements)))
-            .await?;
-        Ok(table_stats(&report))
+        Ok(table_stats(&self.measure().await?))
     }
 
-    /// Reuses earlier statistics, because they are expensive and change slowly. Also returns when they were measured.
-    async fn recent_table_stats(
+    async fn measure(&self) -> Result<TablesReport, AdminError> {
+        self.read(|conn, statements| Box::pin(measure::<Db>(conn, *statements)))
+            .await
+    }
+
+    /// Reuses earlier statistics, because they are expensive and change slowly.
+    async fn recent_tables(
         &self,
         now: SystemTime,
-    ) -> Result<(Vec<TableStats>, SystemTime), AdminError> {
-        if let Some(latest) = self.reports::<TablesReport>(1).await?.pop()
-            && now.duration_since(latest.written_at).unwrap_or_default() < MAX_AGE
-        {
-            return Ok((table_stats(&latest.report), latest.written_at));
+    ) -> Result<Timestamped<TablesReport>, AdminError> {
+        let is_recent = |it: &Timestamped<_>| it.age(now) < TablesReport::LIFETIME;
+        if let Some(reported) = self.reports(1).await?.pop().filter(is_recent) {
+            return Ok(reported);
         }
         let mut cache = self.cached_stats.lock().await;
-        if let Some((measured_at, stats)) = &*cache
-            && measured_at.elapsed() < MAX_AGE
-        {
-            return Ok((stats.clone(), now - measured_at.elapsed()));
+        if let Some(own) = cache.clone().filter(is_recent) {
+            return Ok(own);
         }
-        let stats = self.table_stats().await?;
-        *cache = Some((Instant::now(), stats.clone()));
-        Ok((stats, now))
+        let measured = Timestamped {
+            written_at: now,
+            report: self.measure().await?,
+        };
+        Ok(cache.insert(measured).clone())
     }
 
     pub(super) async fn latest_report<R: Report + Default + Send>(&self) -> Result<R, AdminError> {

@@ -801,9 +801,12 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Sets how often this process writes its counters and health to `inbox_reports`, for the [CLI and the
     /// dashboard](crate::guide::operating).
     ///
-    /// Defaults to 5 seconds, and must be between 100 milliseconds and 1 minute. With `None`, operators do not see this
-    /// process, it exports no table metrics, and it takes no turns at counting rows for the
-    /// [status](crate::admin::Admin::status). Processing is not affected.
+    /// Defaults to 5 seconds, and must be between 100 milliseconds and 1 minute. The process also reports at startup
+    /// and at shutdown. While the pool has no free connection, each report opens one outside it.
+    ///
+    /// With `None`, operators see neither this process nor the deliveries that it holds. Its
+    /// [health](crate::monitor::Health) lacks the alerts for overdue messages, backlogs and dead letters, it exports no
+    /// table metrics, and it takes no turns at counting rows. Processing is not affected.
     ///
     /// # Examples
     ///
@@ -818,15 +821,24 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets how much work may wait for a consumer before it is [behind](crate::monitor::AlertKind::Behind).
+    /// Sets how long a message may stay unfinished before that raises an alert.
     ///
-    /// The alert appears when the backlog divided by the throughput stays above this time for twelve [report
-    /// intervals](Self::report_interval). It does not affect this process's [health](crate::monitor::Monitor::health).
-    /// If a consumer's processes disagree, the lowest threshold applies. The count of due messages stops at 100,000, so
-    /// a consumer is also behind if that many are due for this long.
+    /// A message that the inbox has received is then [overdue](crate::monitor::AlertKind::Overdue), whatever the cause.
+    /// Its age counts from its receipt, its `not_before` time or its replay. Only deliberate waits are exempt:
     ///
-    /// An ordering key also raises an alert once retries have [blocked](crate::monitor::AlertKind::BlockedKeys) it for
-    /// this long.
+    /// - A first run is not overdue within its handler's `timeout`.
+    /// - After [`postpone`](crate::HandlerError::postpone) or [`retry_after`](crate::HandlerError::retry_after), the
+    ///   time counts from the end of that wait, until the message is an hour old.
+    /// - Of an ordering key, only the first message is judged.
+    /// - A paused consumer has its own alert.
+    ///
+    /// Messages that are still at the broker have no age. A consumer is [behind](crate::monitor::AlertKind::Behind)
+    /// when its backlog divided by its throughput stays above this time for twelve [report
+    /// intervals](Self::report_interval). The count of due messages stops at 100,000, so it is also behind if that many
+    /// are due for this long.
+    ///
+    /// Neither alert affects readiness. If a consumer's processes disagree, the lowest threshold applies, except to the
+    /// deliveries that another process holds.
     ///
     /// Defaults to 5 minutes, and must be between 100 milliseconds and 7 days.
     ///

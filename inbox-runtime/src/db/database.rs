@@ -26,6 +26,7 @@ use super::tables::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingCl
 use super::tables::partitions::{Coverage, Partition};
 use super::tables::steps::{StepState, StepWrite};
 use super::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows};
+use super::values::obstacle::Obstacle;
 use super::worker::commit::{CommitOutcome, CommitRequest};
 use super::worker::durability::{Replication, Server};
 
@@ -148,6 +149,15 @@ pub(crate) trait Storage:
         _conn: &mut Self::Connection,
     ) -> impl Future<Output = sqlx::Result<Option<String>>> + Send {
         ready(Ok(None))
+    }
+
+    /// Returns a session that blocks the inbox, and one whose snapshot has reached `min_age`, if the server can tell.
+    fn obstacles(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+        _min_age: Duration,
+    ) -> impl Future<Output = sqlx::Result<Vec<Obstacle>>> + Send {
+        ready(Ok(Vec::new()))
     }
 
     /// Returns a SELECT of the open transactions that may have taken an id for `table`, if the server can list them.

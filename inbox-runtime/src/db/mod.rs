@@ -48,10 +48,8 @@ pub(crate) use driver::guard::ConnectionGuard;
 pub(crate) use driver::query::{Uncached, without_statement_cache};
 #[cfg(feature = "admin")]
 pub(crate) use operations::address::{address, read_server_name};
-#[cfg(feature = "admin")]
-pub(crate) use operations::counts::Tally;
 pub use operations::counts::Unfinished;
-pub(crate) use operations::counts::{RowCounts, StoredBacklog};
+pub(crate) use operations::counts::{RowCounts, StoredBacklog, Tally};
 #[cfg(feature = "admin")]
 pub use operations::find::{MessageRecord, RecordKind};
 #[cfg(feature = "admin")]
@@ -95,7 +93,7 @@ pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 pub use tables::stored::{BlockedKey, ReassignReport, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
     Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
-    Stalled, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
+    StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
 #[cfg(feature = "admin")]
 pub(crate) use tables::stored::{Requeued, RowKey, Scan};
@@ -111,6 +109,7 @@ pub use values::dead_letter::{
 };
 pub use values::failure_text::FailureText;
 pub(crate) use values::local::{Destinations, LocalOptions, LocalSubscription, Subscribers};
+pub(crate) use values::obstacle::Obstacle;
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};

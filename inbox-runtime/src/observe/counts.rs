@@ -16,11 +16,11 @@ use super::ignored::IgnoredTypes;
 use super::metrics::Meters;
 use super::throttle::Throttle;
 
-/// The number of consecutive unknown commits, or of dead letters in a series, that raises an alert.
+/// The number of consecutive unknown commits that raises an alert.
 const ALERT_THRESHOLD: u32 = 10;
 
-/// A series of dead letters ends after this long without a new one.
-const SERIES_GAP: Duration = Duration::from_secs(60);
+/// How long the alert for a failing handler outlasts a dead letter, which leaves no retry to raise it again.
+const DEAD_LETTER_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How long a handler may finish no message before its [setbacks](Counters::record_setback) count as failures.
 const SETBACK_GRACE: Duration = Duration::from_mins(1);
@@ -126,8 +126,6 @@ pub(crate) struct Counters {
     failures: Failures,
     setbacks: Mutex<Option<Setbacks>>,
     unknown_in_a_row: Level,
-    /// The time of the last dead letter, and the length of the current series.
-    series: Mutex<Option<(Instant, u32)>>,
     pub(crate) open_breakers: Level,
     holds: Level,
     /// Limits how often a long-failing message is logged as an error.
@@ -180,7 +178,6 @@ impl Counters {
                 lifetime: Some(STREAK_LIFETIME),
                 ..level(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED)
             },
-            series: Mutex::default(),
             open_breakers: level(AlertKind::BreakerOpen, 1, is_open),
             holds: level(AlertKind::SourceHeld, 1, IS_HELD),
             alarm: Throttle::new(Duration::from_mins(1)),
@@ -193,7 +190,6 @@ impl Counters {
         self.meters.count(event);
         match event {
             Event::Processed => self.record_success(),
-            Event::DeadLetter => self.extend_series(),
             Event::Infrastructure => self.record_setback(),
             _ => {}
         }
@@ -239,13 +235,13 @@ impl Counters {
             self.failures.record_failed_message();
         }
         self.failures.end_streak();
-        self.update_failing(SERIES_GAP);
+        self.update_failing(DEAD_LETTER_LIFETIME);
     }
 
     fn record_success(&self) {
         // A success must not extend the alert.
         if self.failures.record_success() && self.failures.evidence().is_none() {
-            self.update_failing(SERIES_GAP);
+            self.update_failing(DEAD_LETTER_LIFETIME);
         }
     }
 
@@ -298,24 +294,6 @@ impl Counters {
     pub(crate) fn hold(&self) -> Hold<'_> {
         self.holds.increment();
         Hold(&self.holds)
-    }
-
-    fn extend_series(&self) {
-        let mut series = self.series.lock().unwrap_or_else(PoisonError::into_inner);
-        let length = match *series {
-            Some((last, length)) if last.elapsed() < SERIES_GAP => length.saturating_add(1),
-            _ => 1,
-        };
-        *series = Some((Instant::now(), length));
-        if length >= ALERT_THRESHOLD {
-            let detail = format!(
-                "{} has {length} recent dead letters{}",
-                self.alerts.subject().describe(),
-                self.last_error()
-            );
-            self.alerts
-                .raise_for(AlertKind::ManyDeadLetters, detail, SERIES_GAP);
-        }
     }
 }
 

@@ -32,6 +32,10 @@ pub struct Health {
     /// The name of each source, and whether it is reachable.
     pub sources: Vec<(String, Condition)>,
     /// The problems that need attention, at most one for each kind and subject.
+    ///
+    /// These are the process's own alerts, and those of [`Admin::status`](crate::admin::Admin::status) that concern its
+    /// consumers, their sources, the outbox or the purge. The latter quote no errors, follow within a few
+    /// [reports](crate::InboxBuilder::report_interval), and are missing unless the inbox is running with reports on.
     pub alerts: Vec<Alert>,
 }
 

@@ -20,7 +20,7 @@ mod trace;
 
 pub use activity::LastError;
 pub(crate) use activity::{Activity, Workers};
-pub(crate) use alerts::{ALERT_AFTER, Alerts, TaskHealth, log_alerts};
+pub(crate) use alerts::{ALERT_AFTER, Alerts, TaskHealth, log_alerts, stale_verdict};
 pub use alerts::{Alert, AlertKind, LOG_FILTER, Subject};
 pub(crate) use backlog::BacklogTracker;
 pub(crate) use clock::Clock;

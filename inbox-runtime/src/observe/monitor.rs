@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
 use super::alerts::AlertKind::{BreakerOpen, Failing, Paused};
-use super::alerts::{Alerts, TaskHealth};
+use super::alerts::{Alerts, SharedAlerts, TaskHealth};
 use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
@@ -74,6 +74,7 @@ struct State {
     sources: Named<SourceTracker>,
     relay: Option<Arc<RelayTracker>>,
     alerts: Alerts,
+    shared_alerts: SharedAlerts,
     stop: CancellationToken,
     /// The backlog of each consumer, and the time at which these figures become stale.
     backlog_stats: watch::Sender<(IndexMap<String, BacklogStats>, Instant)>,
@@ -96,6 +97,7 @@ impl Monitor {
             relay,
             alerts,
             stop,
+            shared_alerts: SharedAlerts::default(),
             backlog_stats: watch::Sender::new((IndexMap::new(), Instant::now())),
         }))
     }
@@ -137,7 +139,7 @@ impl Monitor {
             sources: sources
                 .map(|(name, source)| (name.clone(), source.health.condition()))
                 .collect(),
-            alerts: state.alerts.all(),
+            alerts: state.shared_alerts.add_to(state.alerts.all()),
         }
     }
 
@@ -203,21 +205,19 @@ impl Monitor {
                 let backlog = source.backlog.count().map(|it| it.at_broker);
                 source.meters.show(*condition == Condition::Up, backlog);
             }
-            let stopped: BTreeSet<_> = health
-                .alerts
+            let own = self.0.alerts.all();
+            let stopped: BTreeSet<_> = own
                 .iter()
                 .filter(|alert| matches!(alert.kind, BreakerOpen | Failing | Paused))
                 .filter_map(|alert| alert.subject.consumer.as_deref())
                 .collect();
-            let mut needs_attention = health.needs_attention();
             for ((name, now), earlier) in self.activity().into_iter().zip(earlier.values_mut()) {
                 let (backlog, utilization) =
                     (self.backlog_stats(&name), now.utilization_since(earlier));
                 record_consumer(&name, stopped.contains(&*name), utilization, backlog);
-                needs_attention |= backlog.is_behind == Some(true);
                 *earlier = now;
             }
-            record_health(health.database == Condition::Up, needs_attention);
+            record_health(health.database == Condition::Up, health.needs_attention());
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
@@ -265,6 +265,10 @@ impl Monitor {
 
     pub(crate) fn database(&self) -> &ConditionTracker {
         &self.0.database
+    }
+
+    pub(crate) fn shared_alerts(&self) -> &SharedAlerts {
+        &self.0.shared_alerts
     }
 
     /// Returns the handle for alerts about the inbox as a whole.

@@ -68,11 +68,18 @@ impl Timestamped<ProcessReport> {
             .is_some_and(|next| self.age(now) <= max_age(next))
     }
 
+    /// Returns `true` if the process has stopped reporting without a shutdown.
+    pub(crate) fn is_silent(&self, now: SystemTime) -> bool {
+        self.report.next_in.is_some() && !self.is_running(now)
+    }
+
     /// Returns `true` if the process has stopped so recently that its successor may not have reported yet.
     pub(crate) fn has_just_stopped(&self, now: SystemTime) -> bool {
         self.report.next_in.is_none() && self.age(now) < self.report.limits.window / 2
     }
+}
 
+impl<R> Timestamped<R> {
     /// A report from the future ages too, or a killed process would seem to run after the clock was set back.
     pub(crate) fn age(&self, now: SystemTime) -> Duration {
         now.duration_since(self.written_at)
@@ -195,6 +202,14 @@ pub(crate) struct Limits {
     pub(crate) window: Duration,
 }
 
+impl Limits {
+    /// Returns the age at which a verdict proves nothing. A process that dies during its turn delays the next one by up
+    /// to a minute, which must not raise an alert.
+    pub(crate) fn verdict_lifetime(&self) -> Duration {
+        self.window.saturating_mul(2).max(Duration::from_mins(2))
+    }
+}
+
 /// The outcomes of a consumer's messages over a period of time.
 ///
 /// # Examples
@@ -254,6 +269,11 @@ impl MessageCounts {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TablesReport {
     pub(crate) tables: Vec<TableSize>,
+}
+
+impl TablesReport {
+    /// How long a measurement is used.
+    pub(crate) const LIFETIME: Duration = Duration::from_mins(10);
 }
 
 impl Report for TablesReport {

@@ -222,9 +222,10 @@ impl Trend {
     }
 
     /// Returns the figures for the metrics. A sum that lacks a source is unknown, or an autoscaler would act on it.
-    pub(super) fn stats(&self) -> BacklogStats {
+    pub(super) fn stats(&self, oldest: Option<Duration>) -> BacklogStats {
         let (is_known, is_behind) = (self.load.unknown == 0, self.behind_since().is_some());
         BacklogStats {
+            oldest,
             due: self.load.due,
             total: is_known.then_some(self.load.known),
             catch_up_seconds: match self.catch_up() {

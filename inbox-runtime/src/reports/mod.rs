@@ -1,4 +1,4 @@
-//! The reports that running processes write for operators, their history, and the estimates of backlogs.
+//! The reports that running processes write for operators, their history, the estimates of backlogs, and the verdict.
 
 pub(crate) mod documents;
 pub(crate) mod estimate;
@@ -7,5 +7,6 @@ pub(crate) mod history;
 pub(crate) mod reporter;
 mod snapshot;
 mod spare;
+pub(crate) mod verdict;
 
 pub(crate) use reporter::Reporter;

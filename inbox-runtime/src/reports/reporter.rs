@@ -3,7 +3,8 @@
 //!
 //! Processing does not depend on it. If it fails or is dropped, only statistics are missing.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
@@ -19,6 +20,7 @@ use super::fleet::Fleet;
 use super::history::{Bucket, Checkpoint};
 use super::snapshot::Snapshot;
 use super::spare::connect_if_exhausted;
+use super::verdict::{Facts, Verdict};
 use crate::connection::{Checkout, read, with_timeout};
 use crate::context::{Context, is_busy, is_outage};
 use crate::db::{
@@ -27,7 +29,7 @@ use crate::db::{
 use crate::log_limit::log_limited;
 use crate::maintenance::turn::{Turn, take_turn, write_reports};
 use crate::observe::{
-    AlertKind, Condition, Counts, HAS_METRICS, Subject, record_counts, record_table_stats,
+    AlertKind, Condition, HAS_METRICS, Subject, record_counts, record_table_stats,
 };
 use crate::process::Registered;
 use crate::task::timeout;
@@ -101,9 +103,13 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let mut health = cx.task_health("report");
         let [mut counting, mut measuring] =
             ["counts", "table statistics"].map(|it| Turn::new(cx, it));
+        let shared = cx.monitor.shared_alerts();
+        shared.replace(Vec::new(), self.report.limits.verdict_lifetime());
+        let mut next_round = tokio::time::Instant::now() + self.interval;
+        self.report_startup(&handlers_ended).await;
         let reporting = async {
             for round in 0_u64.. {
-                tokio::time::sleep(self.interval).await;
+                tokio::time::sleep_until(next_round).await;
                 let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
                 let mut reported = limited(self.report_running()).await;
                 if reported.is_ok() {
@@ -126,10 +132,24 @@ impl<Db: InboxDatabase> Reporter<Db> {
                     &reported,
                     "reporting failed, so operators may not see this process",
                 );
+                next_round = tokio::time::Instant::now() + self.interval;
             }
         };
         handlers_ended.run_until_cancelled(reporting).await;
+        shared.clear();
         let _ = timeout(FINAL_REPORT_TIMEOUT, self.report_shutdown()).await;
+    }
+
+    /// Without this report, a process that dies within its first interval would leave no trace.
+    async fn report_startup(&mut self, handlers_ended: &CancellationToken) {
+        let mut writing = pin!(limited(self.write_report(Some(self.interval))));
+        match handlers_ended.run_until_cancelled(&mut writing).await {
+            Some(Ok(())) => tracing::debug!("reported the startup"),
+            Some(failed) => log::<Db>(&failed, "the report at startup failed"),
+            // If it were dropped, the server could apply it after the last report, and the shutdown would look like a
+            // crash.
+            None => _ = timeout(FINAL_REPORT_TIMEOUT, writing).await,
+        }
     }
 
     /// Writes this process's report. Fails even after that if the pool is exhausted, because the rest of a round would
@@ -146,18 +166,14 @@ impl<Db: InboxDatabase> Reporter<Db> {
     }
 
     async fn report_shutdown(&mut self) -> sqlx::Result<()> {
-        if !self.snapshots.is_empty() {
-            return self.write_report(None).await;
+        let is_short_lived = self.snapshots.len() <= 1;
+        if is_short_lived && self.cx.session_config.has_stalled_commit() {
+            return Ok(());
         }
-        let monitor = &self.cx.monitor;
-        let can_write = monitor.health().database == Condition::Up
-            && !self.cx.session_config.has_stalled_commit();
-        if can_write && monitor.total() != Counts::default() {
-            self.write_report(None).await?;
-            // If all processes are this short-lived, no other one merges and removes their reports.
-            if self.take_merge_turn().await? {
-                self.merge_reports().await?;
-            }
+        self.write_report(None).await?;
+        // If no process lives for a whole interval, none would merge and remove their reports.
+        if is_short_lived && self.take_merge_turn().await? {
+            self.merge_reports().await?;
         }
         Ok(())
     }
@@ -205,7 +221,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .collect(),
             namespace: Some(self.cx.session_config.namespace().to_owned()),
             has_relay: self.cx.without_publisher.is_none(),
-            alerts: health.alerts,
+            alerts: self.cx.monitor.alerts().all(),
             ..report
         }
     }
@@ -215,7 +231,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         take_turn::<Checkpoint, Db>(&self.cx, "", time).await
     }
 
-    /// Counts the unfinished rows, and updates the history and the trends.
+    /// Counts the unfinished rows, and updates the history, the trends and the verdict.
     async fn merge_reports(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let begun = Instant::now();
@@ -225,23 +241,39 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 let stored = rows.all::<Checkpoint>(1).await?.pop();
                 let trends = rows.latest::<Trends>().await?;
                 let reports = rows.all::<ProcessReport>(u32::MAX).await?;
+                let tables = rows.all::<TablesReport>(1).await?.pop();
                 let counts = RowCounts::count::<Db>(conn, *statements).await?;
-                Ok((stored, trends, reports, counts))
+                Ok((stored, trends, reports, tables, counts))
             })
         });
-        let (stored, mut earlier, reports, mut counts) = reading.await?;
+        let (stored, mut earlier, mut reports, tables, mut counts) = reading.await?;
         let (now, cost) = (counts.counted_at, begun.elapsed());
         let (version, checkpoint) = stored.map(|it| (it.written_at, it.report)).unzip();
         let mut checkpoint = checkpoint.unwrap_or_default();
 
         let (ended, mut trends) = (checkpoint.merge(&reports), Trends::new());
+        reports.retain(|it| it.age(now) < ProcessReport::LIFETIME);
+        let mut paused = BTreeSet::new();
         for (name, consumer) in Fleet::new(&reports, &counts.backlogs, now).consumers {
-            let load = consumer.load(consumer.has_alert(name, AlertKind::Paused));
+            let is_paused = consumer.has_alert(name, AlertKind::Paused);
+            paused.extend(is_paused.then(|| name.to_owned()));
+            let load = consumer.load(is_paused);
             checkpoint.record_backlog(name, load.backlog());
             let mut trend = earlier.swap_remove(name).unwrap_or_default();
             trend.observe(now, load);
             trends.insert(name.to_owned(), trend);
         }
+        let verdict = Verdict::new(&Facts {
+            now,
+            reports: &reports,
+            counts: &counts,
+            trends: &trends,
+            paused: &paused,
+            tables: tables
+                .as_ref()
+                .filter(|it| it.age(now) < TablesReport::LIFETIME),
+            judged_at: Some(now),
+        });
 
         // The next turn follows the process that reports most often, or comes later if counting is expensive.
         let running = reports.iter().filter(|it| it.is_running(now));
@@ -262,6 +294,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 }
                 rows.put("", &counts, next_in).await?;
                 rows.put("", &trends, next_in).await?;
+                rows.put("", &verdict, next_in).await?;
                 rows.put_if_unchanged("", &checkpoint, next_in, version)
                     .await?;
                 if !ended.is_empty() {
@@ -293,18 +326,25 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     /// Passes the latest reports to this process's gauges and alerts, whichever process has written them.
     async fn read_reports(&self, includes_slow: bool) -> sqlx::Result<()> {
-        if !HAS_METRICS && !includes_slow {
-            return Ok(());
-        }
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let mut conn = Checkout::new(&cx.pool, statements).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
+        let mut oldest = IndexMap::new();
+        if let Some((verdict, now)) = rows.get::<Verdict>("").await? {
+            self.adopt(&verdict, now);
+            oldest = verdict.oldest;
+        }
         if HAS_METRICS && let Some((counts, now)) = rows.get::<RowCounts>("").await? {
             // The trends are written together with the counts.
             let age = elapsed(counts.counted_at, now);
             record_counts(&counts.unfinished, age);
             let trends = rows.latest::<Trends>().await?.into_iter();
-            let stats = trends.map(|(name, it)| (name, it.stats())).collect();
+            let stats = trends
+                .map(|(name, it)| {
+                    let stats = it.stats(oldest.get(&name).copied());
+                    (name, stats)
+                })
+                .collect();
             cx.monitor
                 .set_backlog_stats(stats, self.report.limits.window.saturating_sub(age));
         }
@@ -315,6 +355,20 @@ impl<Db: InboxDatabase> Reporter<Db> {
             }
         }
         conn.finish().await
+    }
+
+    /// Adds the alerts that concern this process to its health, for as long as the verdict is fresh.
+    fn adopt(&self, verdict: &Verdict, now: SystemTime) {
+        let age = elapsed(verdict.judged_at, now);
+        if let Some(lifetime) = self.report.limits.verdict_lifetime().checked_sub(age) {
+            let consumers = self
+                .handlers
+                .iter()
+                .map(|it| it.spec.consumer.to_owned())
+                .collect();
+            let alerts = verdict.alerts_for(&self.report.process, &consumers);
+            self.cx.monitor.shared_alerts().replace(alerts, lifetime);
+        }
     }
 
     /// Applies the gaps that other processes have found, and that operators have cleared, to this process's health.

@@ -62,9 +62,7 @@ fn command_for(alert: &Alert, status: &Status) -> Option<String> {
     use AlertKind as K;
     let command = match (alert.kind, &alert.subject.consumer) {
         (K::OutboxDeadLetters | K::OutboxBehind | K::RelayFailed, _) => "outbox list",
-        (K::MessageUnmatched | K::MessageOverdue | K::MessageDelayed | K::MessageBlocking, _) => {
-            "waiting list"
-        }
+        (K::MessageBlocking, _) => "waiting list",
         (_, Some(name)) if !name.is_empty() && status.consumers.contains_key(name) => {
             return Some(format!("consumers show {}", line(name)));
         }

@@ -29,14 +29,11 @@ impl Page {
     const fn of(kind: AlertKind) -> Option<Self> {
         use AlertKind as K;
         Some(match kind {
-            K::DeadLetters | K::ManyDeadLetters => Self::Causes,
-            K::BlockedKeys
-            | K::MessageUnmatched
-            | K::MessageOverdue
-            | K::MessageDelayed
-            | K::MessageBlocking => Self::Waiting,
+            K::DeadLetters => Self::Causes,
+            K::BlockedKeys | K::MessageBlocking => Self::Waiting,
             K::OutboxDeadLetters | K::OutboxBehind | K::RelayFailed => Self::Outbox,
             K::Behind
+            | K::Overdue
             | K::BreakerOpen
             | K::SourceHeld
             | K::Paused
@@ -51,6 +48,8 @@ impl Page {
             K::SourceDown
             | K::MessagesMissed
             | K::TransformFailed
+            | K::CrashLoop
+            | K::NotReporting
             | K::NotRunning
             | K::PoolExhausted
             | K::DatabaseUnavailable

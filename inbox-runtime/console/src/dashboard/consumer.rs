@@ -96,6 +96,7 @@ fn whole(value: &Cell) -> Markup {
 
 fn figures(consumer: &ConsumerStatus) -> Markup {
     let figures = [
+        ("oldest message", tables::oldest(consumer)),
         (
             "backlog",
             tables::backlog(consumer.backlog, consumer.is_backlog_partial),

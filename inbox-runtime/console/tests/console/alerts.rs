@@ -106,7 +106,7 @@ on_each_database_tiered!(
             format!("inbox_messages SET delayed_since = {LONG_AGO} WHERE message_id = 'slow-2'"),
         )
         .await;
-        let removed = format!("consumer_name = 'removed', next_attempt_at = {LONG_AGO}");
+        let removed = format!("consumer_name = 'removed', delayed_since = {LONG_AGO}");
         update(
             pool,
             format!("inbox_messages SET {removed} WHERE message_id = 'slow-1'"),
@@ -115,18 +115,18 @@ on_each_database_tiered!(
         for (message, alert) in [
             (
                 "ok-4",
-                "`invoices` will hold up its ordering key for more than 1 hour",
+                "`invoices` will hold up its ordering key for more than 1 hour; run `inbox waiting show ID`",
             ),
             (
                 "slow-2",
-                "`invoices` has been failing or postponed for more than 1 hour; last error of message ID: the bank is down",
+                "last error: the bank is down; run `inbox waiting retry ID`",
             ),
         ] {
             let id = incident
                 .id(&format!("inbox_messages WHERE message_id = '{message}'"))
                 .await;
             let alert = alert.replace("ID", &id.to_string());
-            until_alerts(pool, 1, &format!("{alert}; run `inbox waiting show {id}`")).await;
+            until_alerts(pool, 1, &alert).await;
         }
 
         until_alerts(pool, 1, "no running handler of `removed`").await;
@@ -152,7 +152,7 @@ on_each_database_tiered!(
                 "inbox_messages WHERE message_id = 'slow-2' AND delayed_since > '2021-01-01'",
             )
             .await;
-        until_listed(&incident.sandbox, 0, AlertKind::MessageDelayed).await;
+        until_alerts(pool, 0, "`invoices` has been unfinished").await;
 
         until_listed(&incident.sandbox, 1, AlertKind::MessageBlocking).await;
         let admin = incident.sandbox.admin().await;
@@ -227,7 +227,7 @@ async fn a_tick_that_was_skipped_during_downtime_raises_an_alert() {
         Postgres::number(pool, claims).await >= 5
     })
     .await;
-    until_alerts(pool, 0, "no inbox is running").await;
+    until_alerts(pool, 0, "no process has reported").await;
     until_alerts(pool, 0, "has missed").await;
     first.stop().await;
 
@@ -443,7 +443,7 @@ mod slow {
             .circuit_breaker(CircuitBreaker::default().failure_threshold(1))
             .start()
             .await;
-        until_alerts(pool, 0, "no inbox is running").await;
+        until_alerts(pool, 0, "no process has reported").await;
         look_at(&browser, &serve(pool).await, &["consumers"]).await;
         browser.click("billing", "billing").await;
         browser.click("Pause", "").await;

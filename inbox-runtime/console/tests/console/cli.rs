@@ -260,7 +260,7 @@ on_each_database_tiered!(
         assert!(
             status["alerts"]
                 .to_string()
-                .contains("no process is running the consumer `billing`"),
+                .contains("the last process of the consumer `billing`"),
             "{status}"
         );
     }

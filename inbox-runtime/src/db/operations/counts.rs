@@ -9,21 +9,18 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use crate::db::database::Storage;
-use crate::db::driver::dialect::{Dialect, age, count_up_to};
+use crate::db::driver::dialect::{Dialect, count_up_to};
 use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::dead_letters::ALL_OPEN_LETTERS;
 use crate::db::tables::outbox::{OutboxRows, OutboxSize};
-use crate::db::tables::reports::Report;
+use crate::db::tables::reports::{Report, ReportRows};
 use crate::db::tables::stored::heads::{followers, select_retrying};
-use crate::db::tables::stored::{Stalled, StoredRows};
+use crate::db::tables::stored::{OldestRows, StoredRows};
 use crate::db::values::status::MessageStatus::{Pending, Processing, Stopped, Waiting};
 use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER};
 
 const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
-
-/// The number of rows to search for the oldest waiting message.
-const SAMPLE: u64 = 10_000;
 
 /// The number of messages that are not finished. Each count stops at [`OutboxSize::MAX_COUNT`].
 ///
@@ -45,9 +42,6 @@ pub struct Unfinished {
     pub dead_letters: u64,
     /// Messages that are waiting for an attempt, a scheduled time or an earlier message with their ordering key.
     pub waiting: u64,
-    /// How long the oldest waiting message has been overdue or failing.
-    #[serde(with = "crate::serde_time")]
-    pub oldest_waiting: Duration,
     /// Ordering keys whose first message is a dead letter, or keeps others waiting while it is retried.
     pub blocked_keys: u64,
     /// Unsent outbox messages.
@@ -90,11 +84,12 @@ pub(crate) struct RowCounts {
     pub(crate) backlogs: IndexMap<String, StoredBacklog>,
     /// Grouped by cause.
     pub(crate) dead_letters: Vec<Tally>,
-    /// The heads of the blocked keys.
+    /// The sources of those that reached no consumer.
+    pub(crate) unrouted_sources: Vec<String>,
+    /// The dead letters that block their keys.
     pub(crate) dead_heads: Vec<Tally>,
-    pub(crate) retrying_heads: Vec<Tally>,
-    /// One for each consumer that has pending messages.
-    pub(crate) stalled: Vec<Stalled>,
+    /// One for each consumer that has unfinished rows, even if its record was deleted.
+    pub(crate) oldest: IndexMap<String, OldestRows>,
 }
 
 impl Report for RowCounts {
@@ -117,30 +112,35 @@ impl RowCounts {
         // `next_attempt_at` is set together with the status.
         let stopped = format!("{} WHERE status = {Stopped}", tables.messages);
         let dead_heads = tally::<Db>(conn, "next_attempt_at", "status", &stopped).await?;
-        let (waiting, oldest_waiting) = waiting::<Db>(conn, tables).await?;
-        let stalled = StoredRows::<Db>::new(conn, statements).stalled().await?;
-        let (mut backlogs, mut retrying_heads) = (IndexMap::new(), Vec::new());
-        for consumer in active_consumers::<Db>(conn, tables, &stalled, &dead_heads).await? {
-            let (backlog, retrying) = backlog::<Db>(conn, tables, &consumer).await?;
+        let unrouted_sources = match dead_letters.iter().any(|it| it.consumer.is_none()) {
+            true => unrouted_sources::<Db>(conn, &open).await?,
+            false => Vec::new(),
+        };
+        let waiting = waiting::<Db>(conn, tables).await?;
+        let mut active = active_consumers::<Db>(conn, statements).await?;
+        let oldest = oldest::<Db>(conn, statements, &active, counted_at).await?;
+        active.extend(dead_heads.iter().filter_map(|it| it.consumer.clone()));
+        let (mut backlogs, mut blocked_keys) =
+            (IndexMap::new(), dead_heads.iter().map(|it| it.count).sum());
+        for consumer in recorded::<Db>(conn, tables, active).await? {
+            let (backlog, retrying_heads) = backlog::<Db>(conn, tables, &consumer).await?;
             backlogs.insert(consumer, backlog);
-            retrying_heads.extend(retrying);
+            blocked_keys += retrying_heads;
         }
-        let heads = dead_heads.iter().chain(&retrying_heads);
         Ok(Self {
             counted_at,
             lifetime: Duration::ZERO,
             unfinished: Unfinished {
                 dead_letters: dead_letters.iter().map(|it| it.count).sum(),
                 waiting,
-                oldest_waiting,
-                blocked_keys: MAX_COUNT.min(heads.map(|it| it.count).sum()),
+                blocked_keys: MAX_COUNT.min(blocked_keys),
                 outbox: OutboxRows::<Db>::new(conn, statements).size().await?,
             },
             backlogs,
             dead_letters,
             dead_heads,
-            retrying_heads,
-            stalled,
+            unrouted_sources,
+            oldest,
         })
     }
 
@@ -190,14 +190,25 @@ fn earliest<Db: Dialect>() -> String {
     )
 }
 
-/// Returns the number of waiting messages, and how long the oldest has waited.
-async fn waiting<Db: Dialect>(
+/// Returns the sources of the `open` dead letters that have no consumer.
+async fn unrouted_sources<Db: Dialect>(
     conn: &mut Db::Connection,
-    tables: &TableNames,
-) -> sqlx::Result<(u64, Duration)> {
-    let TableNames {
-        messages, attempts, ..
-    } = tables;
+    open: &str,
+) -> sqlx::Result<Vec<String>> {
+    let select = format!(
+        "SELECT DISTINCT source FROM (SELECT source, consumer_name FROM {open} LIMIT {MAX_COUNT}) AS sample \
+         WHERE consumer_name IS NULL"
+    );
+    all_rows::<Db>(conn, select)
+        .await?
+        .iter()
+        .map(|row| row.text(0))
+        .collect()
+}
+
+/// Returns the number of waiting messages.
+async fn waiting<Db: Dialect>(conn: &mut Db::Connection, tables: &TableNames) -> sqlx::Result<u64> {
+    let messages = &tables.messages;
     // The index of ordering keys also has the pending and the stopped heads, and either can reach its own cap.
     let followers = match Db::HAS_PARTIAL_INDEXES {
         true => &format!(
@@ -209,39 +220,66 @@ async fn waiting<Db: Dialect>(
     };
     let [pending, waiting] = [(messages, Pending), (followers, Waiting)]
         .map(|(rows, status)| count_up_to(MAX_COUNT, &format!("{rows} WHERE status = {status}")));
-    let select = format!(
-        "SELECT {pending} + {waiting} AS waiting_rows, (SELECT {age} FROM ( \
-             SELECT COALESCE(not_before, received_at, \
-                 (SELECT first_failed_at FROM {attempts} AS failed \
-                  WHERE failed.message_id = waiting.message_id AND failed.consumer_name = waiting.consumer_name), \
-                 stored_at) AS since \
-             FROM {messages} AS waiting WHERE status = {Pending} LIMIT {SAMPLE}) AS sample) AS oldest_age",
-        age = age::<Db>("min(since)"),
-    );
-    let row = one_row::<Db>(conn, select).await?;
-    Ok((
-        MAX_COUNT.min(row.integer("waiting_rows")?),
-        Duration::from_micros(row.integer("oldest_age")?),
-    ))
+    let row = one_row::<Db>(conn, format!("SELECT {pending} + {waiting}")).await?;
+    Ok(MAX_COUNT.min(row.integer(0)?))
 }
 
-/// Returns the recorded consumers that have `pending`, claimed or `stopped` rows. Others cost no statement.
+/// Returns the consumers that have `pending` or claimed rows. Others cost no statement.
 async fn active_consumers<Db: Dialect>(
     conn: &mut Db::Connection,
-    tables: &TableNames,
-    pending: &[Stalled],
-    stopped: &[Tally],
-) -> sqlx::Result<Vec<String>> {
-    let (mut active, mut recorded) = (BTreeSet::new(), Vec::new());
-    active.extend(pending.iter().map(|it| it.consumer.clone()));
-    active.extend(stopped.iter().filter_map(|it| it.consumer.clone()));
+    statements: &Db::Statements,
+) -> sqlx::Result<BTreeSet<String>> {
+    let mut active = BTreeSet::from_iter(
+        StoredRows::<Db>::new(conn, statements)
+            .consumers_with_pending()
+            .await?,
+    );
     let claimed = format!(
         "SELECT DISTINCT consumer_name FROM ({}) AS claimed",
-        select_claimed(&tables.messages)
+        select_claimed(&Db::table_names(statements).messages)
     );
     for row in all_rows::<Db>(conn, claimed).await? {
         active.insert(row.text(0)?);
     }
+    Ok(active)
+}
+
+/// Finds the oldest rows of each consumer.
+async fn oldest<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    active: &BTreeSet<String>,
+    now: SystemTime,
+) -> sqlx::Result<IndexMap<String, OldestRows>> {
+    let previous = ReportRows::<Db>::new(conn, statements)
+        .get::<RowCounts>("")
+        .await?;
+    let previous = previous.map(|(it, _)| it.oldest).unwrap_or_default();
+    // A consumer is missing from `active` if its only row was released between the two queries for that.
+    let names = active.iter().chain(previous.keys());
+    let mut consumers = IndexMap::<_, _>::from_iter(names.map(|name| (name.clone(), Vec::new())));
+    let (mut rows, mut all) = (StoredRows::<Db>::new(conn, statements), IndexMap::new());
+    for (name, id) in rows.without_head().await? {
+        consumers.entry(name).or_default().push(id);
+    }
+    for (name, without_head) in consumers {
+        let found = rows
+            .oldest(&name, previous.get(&name), &without_head, now)
+            .await?;
+        if !found.rows.is_empty() || found.blocking.is_some() {
+            all.insert(name, found);
+        }
+    }
+    Ok(all)
+}
+
+/// Returns those of the `active` consumers that have a record.
+async fn recorded<Db: Dialect>(
+    conn: &mut Db::Connection,
+    tables: &TableNames,
+    mut active: BTreeSet<String>,
+) -> sqlx::Result<Vec<String>> {
+    let mut recorded = Vec::new();
     if !active.is_empty() {
         let select = format!("SELECT consumer_name FROM {}", tables.consumers);
         for row in all_rows::<Db>(conn, select).await? {
@@ -256,7 +294,7 @@ async fn backlog<Db: Dialect>(
     conn: &mut Db::Connection,
     tables: &TableNames,
     consumer: &str,
-) -> sqlx::Result<(StoredBacklog, Option<Tally>)> {
+) -> sqlx::Result<(StoredBacklog, u64)> {
     let name = Db::text_literal(consumer);
     let moving = one_row::<Db>(conn, select_moving::<Db>(&tables.messages, &name)).await?;
     let blocked = one_row::<Db>(conn, select_blocked::<Db>(tables, &name)).await?;
@@ -265,15 +303,7 @@ async fn backlog<Db: Dialect>(
         running: moving.integer("running_rows")?,
         blocked: blocked.integer("blocked_rows")?,
     };
-    let count = blocked.integer("found")?;
-    let retrying = Tally {
-        consumer: Some(consumer.to_owned()),
-        count,
-        since: blocked.time("earliest")?,
-        example: blocked.integer("example")?,
-        alike: count,
-    };
-    Ok((backlog, (count > 0).then_some(retrying)))
+    Ok((backlog, blocked.integer("found")?))
 }
 
 fn select_claimed(table: &str) -> String {
@@ -322,10 +352,8 @@ fn select_blocked<Db: Dialect>(tables: &TableNames, consumer: &str) -> String {
          blocking AS (SELECT head_key FROM retrying UNION ALL SELECT * FROM ( \
              SELECT ordering_key FROM {table} WHERE status = {Stopped}{is_ours} LIMIT {MAX_COUNT}) AS dead), \
          behind AS (SELECT next_attempt_at FROM blocking CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
-         SELECT count(*) AS found, {earliest} AS earliest, (SELECT count(*) FROM behind) AS blocked_rows, \
-             (SELECT id FROM retrying ORDER BY since LIMIT 1) AS example FROM retrying",
+         SELECT count(*) AS found, (SELECT count(*) FROM behind) AS blocked_rows FROM retrying",
         retrying = select_retrying(tables, &is_ours, MAX_COUNT),
         followers = followers::<Db>(table, consumer, MAX_COUNT),
-        earliest = earliest::<Db>(),
     )
 }

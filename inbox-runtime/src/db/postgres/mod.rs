@@ -22,6 +22,7 @@ mod inspect;
 mod interrupt;
 mod literals;
 mod migrate;
+mod obstacles;
 mod partitions;
 mod pipeline;
 mod pooler;
@@ -33,11 +34,14 @@ mod session;
 mod steps;
 mod stored;
 
+use std::time::Duration;
+
 use inbox_core::__internal::errors::postgres as errors;
 use inbox_core::schema::Tables;
 use sqlx::{PgConnection, PgPool, Postgres};
 
 use self::citus::{nodes, objects};
+use super::values::obstacle::Obstacle;
 use crate::db::database::{Backend, InboxDatabase, Storage};
 use crate::db::driver::begin::Begin;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
@@ -99,6 +103,14 @@ impl Storage for Postgres {
 
     async fn node_outage(conn: &mut PgConnection) -> sqlx::Result<Option<String>> {
         nodes::outage(conn).await
+    }
+
+    async fn obstacles(
+        conn: &mut PgConnection,
+        statements: &dialect::Statements,
+        min_age: Duration,
+    ) -> sqlx::Result<Vec<Obstacle>> {
+        obstacles::find(conn, statements, min_age).await
     }
 
     /// An INSERT locks the table before it takes an id. A prepared transaction has no process, and changes its name.

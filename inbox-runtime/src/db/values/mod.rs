@@ -5,6 +5,7 @@ pub(super) mod content;
 pub(super) mod dead_letter;
 pub(super) mod failure_text;
 pub(super) mod local;
+pub(super) mod obstacle;
 pub(super) mod owner;
 pub(super) mod periods;
 pub(super) mod row_id;

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// A problem that needs attention, identified by its kind and subject.
 ///
-/// [`Health`](crate::monitor::Health) lists the alerts of one process. [`Admin::status`](crate::admin::Admin::status)
-/// lists those of all processes, and those that it finds in the tables. An alert displays as its processes, if it has
-/// any, followed by its detail.
+/// [`Health`](crate::monitor::Health) lists the alerts that concern one process, and
+/// [`Admin::status`](crate::admin::Admin::status) lists all. An alert displays as its processes, if it has any,
+/// followed by its detail.
 ///
 /// # Examples
 ///
@@ -61,6 +61,11 @@ impl Alert {
             detail,
         }
     }
+
+    /// Returns `true` if both report the same problem.
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        self.kind == other.kind && self.subject == other.subject
+    }
 }
 
 impl fmt::Display for Alert {
@@ -75,6 +80,9 @@ impl fmt::Display for Alert {
 }
 
 /// The type of problem that an [`Alert`] reports.
+///
+/// Whatever keeps a message from finishing raises [`Overdue`](Self::Overdue) or [`Behind`](Self::Behind). The other
+/// kinds warn earlier, or have their own remedy.
 ///
 /// An alert clears when its condition ends. A *fault* is an error that may affect only some messages, so other
 /// successes do not show that it has ended. It clears a minute after its last occurrence.
@@ -98,8 +106,14 @@ pub enum AlertKind {
     StandbysBehind,
     /// A source is unreachable.
     SourceDown,
-    /// `Admin` found no running process for a consumer that ran in the last hour, or else none at all. After a
-    /// shutdown, a new process has six [report intervals](crate::InboxBuilder::report_interval) to take over.
+    /// Three processes of a consumer, one after another, have ended without a shutdown within ten minutes. The alert
+    /// clears when a later one has run for two minutes.
+    CrashLoop,
+    /// The status lacks evidence: the last process of a consumer or a source has stopped reporting without a shutdown,
+    /// no process reports at all, or none has counted the rows for two minutes.
+    NotReporting,
+    /// The last process of a consumer or a source has shut down in the last hour. A new process has six
+    /// [report intervals](crate::InboxBuilder::report_interval) to take over.
     NotRunning,
 
     // Causes of the failures that follow.
@@ -143,31 +157,23 @@ pub enum AlertKind {
     Paused,
     /// An outbox message has waited for a minute or more to be sent, or a resend is failing or has no relay.
     OutboxBehind,
-    /// `Admin` found a consumer, or one of its message types, that only some of a queue's processes handle.
+    /// Only some of a queue's processes handle a consumer, or one of its message types.
     PartlyDeployed,
-    /// `Admin` found an overdue message that no running handler takes.
-    MessageUnmatched,
-    /// `Admin` found a consumer's ordering keys that are blocked by dead letters, or by a message that has been failing
-    /// for [too long](crate::InboxBuilder::behind_threshold).
+    /// Dead letters block some of a consumer's ordering keys.
     BlockedKeys,
-    /// A handler or a source had ten dead letters, each within a minute of the previous one. `Admin` lists
-    /// [`DeadLetters`](Self::DeadLetters) instead.
-    ManyDeadLetters,
-    /// `Admin` found a consumer whose backlog would take [too long](crate::InboxBuilder::behind_threshold) at its
-    /// current throughput.
+    /// A consumer's backlog would take [too long](crate::InboxBuilder::behind_threshold) at its current throughput.
     Behind,
 
     // Some messages are affected, or none yet.
-    /// `Admin` found a message that has been due for more than five minutes, in which its consumer has finished no
-    /// waiting message.
-    MessageOverdue,
-    /// `Admin` found a message that has been failing or postponed for more than an hour.
-    MessageDelayed,
-    /// `Admin` found a message that will hold up its ordering key for more than an hour.
+    /// A message has been unfinished for [too long](crate::InboxBuilder::behind_threshold), whatever the cause.
+    ///
+    /// The alert describes the consumer's oldest such message, and its `since` is when that message's age began.
+    Overdue,
+    /// A message will hold up its ordering key for more than an hour.
     MessageBlocking,
     /// The outbox has dead letters.
     OutboxDeadLetters,
-    /// `Admin` found open dead letters of a consumer, or ones that have no consumer.
+    /// A consumer has open dead letters, or some have reached no consumer.
     DeadLetters,
     /// A [background task](Subject::task) has failed at least three times in a row, and for five seconds. Waiting for
     /// a lock or the pool counts only after five minutes, and an outage of its server does not count.
@@ -176,7 +182,7 @@ pub enum AlertKind {
     TaskFailing,
     /// A consumer's partitions reach less than a day ahead.
     PartitionsRunningOut,
-    /// `Admin` found rows that expired more than an hour ago, and more than two
+    /// A table has rows that expired more than an hour ago, and more than two
     /// [purge intervals](crate::config::PurgePolicy::interval) ago.
     PurgeBehind,
 

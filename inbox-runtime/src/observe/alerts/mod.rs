@@ -3,10 +3,12 @@
 mod active;
 mod alert;
 mod log;
+mod shared;
 mod task;
 
 pub(crate) use active::Alerts;
 pub use alert::{Alert, AlertKind, Subject};
 pub use log::LOG_FILTER;
 pub(crate) use log::{ALERT_AFTER, log_alerts};
+pub(crate) use shared::{SharedAlerts, stale_verdict};
 pub(crate) use task::TaskHealth;

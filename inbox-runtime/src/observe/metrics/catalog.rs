@@ -45,15 +45,15 @@ catalog! {
     SOURCE_UP "inbox.source.up" "1 if the source is being consumed.";
     UNSETTLED "inbox.source.unsettled" "Unacknowledged deliveries. The source stops at its prefetch limit.";
     DATABASE_UP "inbox.database.up" "1 if the database is reachable.";
-    ATTENTION "inbox.needs_attention" "1 if the inbox has a health alert, or one of its consumers is behind.";
+    ATTENTION "inbox.needs_attention" "1 if an alert concerns this process, its consumers or the outbox.";
     SOURCE_BACKLOG "inbox.source.backlog" "The broker's count of waiting messages.";
+    OLDEST "inbox.consumer.oldest" in Seconds "Age of the consumer's oldest unfinished message.";
     DUE "inbox.consumer.due" "Due messages in the database.";
     BACKLOG "inbox.consumer.backlog" "Messages waiting in the consumer's sources, prefetched, due or running.";
     CATCH_UP "inbox.consumer.catch_up" in Seconds "Estimated time until the backlog is gone. Infinite if it is not shrinking.";
     BEHIND "inbox.consumer.behind" "1 if the consumer is behind.";
     DEAD_LETTERS "inbox.dead_letters" "Dead letters that have not been replayed or discarded.";
     WAITING "inbox.waiting.messages" "Messages waiting in the database.";
-    OLDEST "inbox.waiting.oldest" in Seconds "How long the oldest waiting message has waited.";
     BLOCKED_KEYS "inbox.blocked_keys" "Ordering keys blocked by a dead letter or a retry.";
     OUTBOX "inbox.outbox.messages" "Unsent outbox messages.";
     OUTBOX_LAG "inbox.outbox.lag" in Seconds "Age of the oldest pending or waiting outbox message.";

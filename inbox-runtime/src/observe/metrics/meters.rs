@@ -140,6 +140,7 @@ pub(crate) fn record_health(is_database_up: bool, needs_attention: bool) {
 /// A consumer's backlog across all processes. `None` means unknown.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct BacklogStats {
+    pub(crate) oldest: Option<Duration>,
     pub(crate) due: Option<u64>,
     pub(crate) total: Option<u64>,
     pub(crate) catch_up_seconds: Option<f64>,
@@ -155,6 +156,7 @@ pub(crate) fn record_consumer(
     for (metric, value) in [
         (m::STOPPED, Some(f64::from(is_stopped))),
         (m::UTILIZATION, Some(utilization)),
+        (m::OLDEST, backlog.oldest.map(|it| it.as_secs_f64())),
         (m::DUE, backlog.due.map(|it| it as f64)),
         (m::BACKLOG, backlog.total.map(|it| it as f64)),
         (m::CATCH_UP, backlog.catch_up_seconds),
@@ -169,7 +171,6 @@ pub(crate) fn record_counts(unfinished: &Unfinished, age: Duration) {
     let outbox = unfinished.outbox;
     gauge(m::DEAD_LETTERS, &[]).set(unfinished.dead_letters as f64);
     gauge(m::WAITING, &[]).set(unfinished.waiting as f64);
-    gauge(m::OLDEST, &[]).set(unfinished.oldest_waiting.as_secs_f64());
     gauge(m::BLOCKED_KEYS, &[]).set(unfinished.blocked_keys as f64);
     gauge(m::OUTBOX_LAG, &[]).set(outbox.lag.as_secs_f64());
     for (state, messages) in [

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_guarantees::alerts::{AlertsExt as _, until_listed, until_raised};
+use inbox_guarantees::alerts::{AlertsExt as _, until_cleared, until_listed, until_raised};
 use inbox_guarantees::script::{Script, Step, run};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually, from_orders,
@@ -127,12 +127,12 @@ on_each_database_tiered!(
                 "inbox_messages SET status = 'stopped', ordering_key = 'a', next_attempt_at",
             ),
             (
-                AlertKind::MessageOverdue,
-                "inbox_messages SET status = 'pending', next_attempt_at",
+                AlertKind::Overdue,
+                "inbox_messages SET status = 'pending', stored_at",
             ),
             (
-                AlertKind::MessageDelayed,
-                &format!("inbox_messages SET next_attempt_at = {later}, delayed_since"),
+                AlertKind::Overdue,
+                &format!("inbox_messages SET stored_at = {later}, delayed_since"),
             ),
         ] {
             sandbox.run(&format!("UPDATE {update} = {LONG_AGO}")).await;
@@ -166,7 +166,7 @@ on_each_database_tiered!(
         for n in 0..10 {
             sandbox.publish(Envelope::new("{").id(format!("m-{n}")).key(n.to_string()));
         }
-        until_raised(&running.monitor(), AlertKind::ManyDeadLetters).await;
+        until_raised(&running.monitor(), AlertKind::DeadLetters).await;
         for kind in [AlertKind::DeadLetters, AlertKind::BlockedKeys] {
             eventually("all ten are counted", || async {
                 let alerts = until_listed(&sandbox, 1, kind).await;
@@ -181,7 +181,7 @@ on_each_database_tiered!(
             .discard_all(&all, "ada", drop)
             .await
             .unwrap();
-        until_listed(&sandbox, 0, AlertKind::NotRunning).await;
+        until_cleared(&running.monitor(), AlertKind::DeadLetters).await;
         let alerts = admin.status().await.unwrap().alerts;
         assert!(
             alerts.iter().all(|it| it.kind == AlertKind::Failing),
@@ -322,7 +322,7 @@ async fn conflicts_raise_an_alert_only_after_a_minute_without_a_success() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stored_backlog_is_overdue_only_while_it_stands_still() {
+async fn an_old_backlog_is_overdue_unless_its_consumer_is_paused() {
     let (sandbox, may_finish) = (Postgres::fresh(4).await, Arc::<AtomicBool>::default());
     let ids = || (0..20).map(|n| format!("m-{n}"));
     let script = ids().fold(Script::default(), |script, id| {
@@ -336,28 +336,30 @@ async fn a_stored_backlog_is_overdue_only_while_it_stands_still() {
         .unwrap();
     let admin = inbox.admin();
     admin.pause("books", "ada").await.unwrap();
-    until_listed(&sandbox, 1, AlertKind::NotRunning).await;
+    until_listed(&sandbox, 1, AlertKind::NotReporting).await;
     let running = Running::start(inbox);
     until_raised(&running.monitor(), AlertKind::Paused).await;
-    until_listed(&sandbox, 0, AlertKind::NotRunning).await;
+    until_listed(&sandbox, 0, AlertKind::NotReporting).await;
     ids().for_each(|id| sandbox.publish(order(&id).key(id)));
     sandbox.until_acked().await;
-    let overdue = format!("UPDATE inbox_messages SET next_attempt_at = {LONG_AGO}");
+    let overdue = format!("UPDATE inbox_messages SET stored_at = {LONG_AGO}");
     sandbox.run(&overdue).await;
-    until_listed(&sandbox, 1, AlertKind::MessageOverdue).await;
-    until_listed(&sandbox, 1, AlertKind::Paused).await;
+    eventually("the age is counted", || async {
+        admin.status().await.unwrap().consumers["books"].oldest > Some(600 * MINUTE)
+    })
+    .await;
+    let alerts = admin.status().await.unwrap().alerts;
+    assert!(
+        alerts.has(AlertKind::Paused) && !alerts.has(AlertKind::Overdue),
+        "{alerts:?}"
+    );
 
     admin.resume("books", "ada").await.unwrap();
     assert!(!admin.status().await.unwrap().alerts.has(AlertKind::Paused));
-    until_listed(&sandbox, 0, AlertKind::MessageOverdue).await;
-    assert!(
-        sandbox
-            .count("inbox_messages WHERE status = 'pending'")
-            .await
-            > 0
-    );
+    until_listed(&sandbox, 1, AlertKind::Overdue).await;
     may_finish.store(true, SeqCst);
     sandbox.until_count(20, "ledger").await;
+    until_listed(&sandbox, 0, AlertKind::Overdue).await;
     running.stop().await;
     let stopped = until_listed(&sandbox, 1, AlertKind::NotRunning).await;
     assert_eq!(stopped.subjects(AlertKind::NotRunning), ["books"]);

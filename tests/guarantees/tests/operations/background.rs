@@ -15,6 +15,9 @@ use sqlx::Postgres;
 use crate::alerts::skip;
 
 const MINUTE: Duration = Duration::from_mins(1);
+/// Skipping time before this event would make that report time out.
+pub(crate) const STARTED: &str = "reported the startup";
+
 const HOUR: Duration = Duration::from_hours(1);
 
 /// Waits until the log has `count` lines with one of these texts.
@@ -94,6 +97,7 @@ on_each_database_tiered!(
         };
         add_dead().await;
         let reporting = inbox().report_interval(MINUTE).start().await;
+        until_logged(&log, 1, &[STARTED]).await;
         reporting.until_ready().await;
         skip(MINUTE).await;
         until_logged(&log, 1, &["counted the unfinished rows"]).await;
@@ -164,7 +168,7 @@ mod slow {
         };
         // The first column is read by the poll, and the second by the counts. The relay needs neither.
         rename("messages", "recipients", "one").await;
-        rename("attempts", "first_failed_at", "other").await;
+        rename("dead_letters", "cause", "other").await;
         let failing = || {
             let alerts = running.monitor().health().alerts.into_iter();
             Vec::from_iter(alerts.map(|it| (it.kind, it.subject.task.unwrap_or_default())))
@@ -181,7 +185,7 @@ mod slow {
         })
         .await;
 
-        rename("attempts", "other", "first_failed_at").await;
+        rename("dead_letters", "other", "cause").await;
         eventually("one task fails", || async {
             failing() == expected(&["poll"])
         })

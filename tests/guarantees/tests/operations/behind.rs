@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::alerts::{AlertsExt as _, until_raised};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database_tiered,
@@ -13,6 +13,7 @@ use inbox_guarantees::{
 };
 use inbox_runtime::admin::{Admin, CatchUp, ConsumerState, Period, Status};
 use inbox_runtime::brokers::rabbitmq::QueueKind;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::monitor::AlertKind::Behind;
 use inbox_runtime::{HandlerError, InboxDatabase, MessageId, State, Tx, inbox_handler};
 use sqlx::Postgres;
@@ -119,8 +120,8 @@ async fn a_slow_handler_is_named_as_the_cause_of_a_backlog_in_rabbitmq() {
         it.consumers["billing"].utilization > Some(0.6)
     })
     .await;
-    let health = running.monitor().health();
-    assert!(health.is_ready() && !health.needs_attention(), "{health:?}");
+    until_raised(&running.monitor(), AlertKind::Behind).await;
+    assert!(running.monitor().health().is_ready());
 
     dependency.fix();
     sandbox.until_count(100, "ledger").await;

@@ -68,14 +68,13 @@ on_each_database!(
         let running = inbox().register(renamed::handler()).start().await;
         let due = |id| {
             format!(
-                "UPDATE inbox_messages SET next_attempt_at = {} WHERE message_id = '{id}'",
+                "UPDATE inbox_messages SET next_attempt_at = {0}, delayed_since = {0}, requested_until = NULL \
+                 WHERE message_id = '{id}'",
                 Db::in_seconds(-3600)
             )
         };
         sandbox.run(&due("after")).await;
-        let alert = until_listed(sandbox, 1, AlertKind::MessageUnmatched)
-            .await
-            .text();
+        let alert = until_listed(sandbox, 1, AlertKind::Overdue).await.text();
         assert!(
             alert.contains("begun a step") && !alert.contains("reassign"),
             "{alert}"

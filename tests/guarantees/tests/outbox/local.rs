@@ -201,7 +201,7 @@ on_each_database!(
         sandbox.until_count(1, "ledger").await;
         sandbox.until_count(0, UNSENT).await;
         let overdue = format!(
-            "UPDATE inbox_messages SET next_attempt_at = {}",
+            "UPDATE inbox_messages SET stored_at = {}",
             Db::in_seconds(-3600)
         );
         sandbox.until_count(1, UNFINISHED).await;
@@ -209,9 +209,7 @@ on_each_database!(
             .until_count(1, "inbox_messages WHERE status = 'pending'")
             .await;
         sandbox.run(&overdue).await;
-        let alert = until_listed(sandbox, 1, AlertKind::MessageUnmatched)
-            .await
-            .text();
+        let alert = until_listed(sandbox, 1, AlertKind::Overdue).await.text();
         assert!(
             alert.contains("outbox unsubscribe booked billing --type Refunded"),
             "{alert}"

@@ -77,7 +77,8 @@ impl<Db: TestDatabase> Fleet<Db> {
     async fn make_overdue(&self) {
         let due = Db::in_seconds(-3600);
         let sql = format!(
-            "UPDATE inbox_messages SET not_before = NULL, next_attempt_at = {due} WHERE status <> 'done'"
+            "UPDATE inbox_messages SET not_before = NULL, stored_at = {due}, next_attempt_at = {due} \
+             WHERE status <> 'done'"
         );
         self.sandbox.run(&sql).await;
     }
@@ -197,7 +198,7 @@ on_each_database_tiered!(
         })
         .await;
 
-        until_listed(&fleet.sandbox, 1, AlertKind::MessageUnmatched).await;
+        until_listed(&fleet.sandbox, 1, AlertKind::Overdue).await;
 
         let (messages, from) = (admin.messages(), Reassignment::new("billing", "orders"));
         let error = messages
@@ -214,7 +215,7 @@ on_each_database_tiered!(
             2
         );
         fleet.expect_in_order(&["a-1", "a-2", "b-1"]).await;
-        until_listed(&fleet.sandbox, 0, AlertKind::MessageUnmatched).await;
+        until_listed(&fleet.sandbox, 0, AlertKind::Overdue).await;
         running.stop().await;
         assert!(fleet.sandbox.dead_letters().await.is_empty());
     }

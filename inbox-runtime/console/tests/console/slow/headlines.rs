@@ -85,7 +85,7 @@ async fn a_key_is_stuck_behind_a_retry() {
             sleep(Duration::from_millis(500)).await;
         }
     };
-    let parts = ["blocked by retries", "the bank does not know"];
+    let parts = ["has been unfinished", "stuck", "the bank does not know"];
     let headline = tokio::select! {
         headline = until_headline(&sandbox, &parts) => headline,
         () = other_keys => unreachable!(),

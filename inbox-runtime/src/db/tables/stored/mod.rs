@@ -15,6 +15,7 @@ pub(in crate::db) mod lease;
 mod lost;
 mod message;
 mod notify;
+mod oldest;
 pub(in crate::db) mod order;
 mod park;
 mod poll;
@@ -29,7 +30,6 @@ mod rows;
 pub(in crate::db) mod rowwise;
 #[cfg(feature = "admin")]
 mod scan;
-mod stalled;
 mod subscriptions;
 mod unidentified;
 #[cfg(feature = "admin")]
@@ -45,6 +45,7 @@ pub(crate) use kind::RowKind;
 pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
+pub(crate) use oldest::OldestRows;
 pub(crate) use park::{Delay, WaitingMessage};
 #[cfg(feature = "admin")]
 pub use reassign::{ReassignReport, Reassignment};
@@ -56,7 +57,6 @@ pub(crate) use rows::StoredRows;
 pub use scan::StoredEntry;
 #[cfg(feature = "admin")]
 pub(crate) use scan::{RowKey, Scan};
-pub(crate) use stalled::Stalled;
 pub(crate) use subscriptions::Subscriptions;
 pub(in crate::db) use unidentified::IS_REPLAY_OF_LETTER;
 #[cfg(feature = "admin")]

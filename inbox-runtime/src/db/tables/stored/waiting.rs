@@ -18,7 +18,7 @@ use crate::db::tables::steps::StepRows;
 use crate::db::values::content::Received;
 use crate::db::values::row_id::WaitingId;
 use crate::db::values::status::MessageStatus::{Pending, Waiting};
-use crate::db::values::status::{IS_NOT_OVER, IS_WAITING};
+use crate::db::values::status::{IS_NOT_OVER, IS_OPEN, IS_WAITING};
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
 use crate::db::values::waiting_state::WaitingState;
 
@@ -205,12 +205,21 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Returns the message in a row, if it is waiting.
     pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
+        self.read_if(id, IS_WAITING).await
+    }
+
+    /// Like [`read_waiting`](Self::read_waiting), also for a leased row, whose state and due time mean nothing.
+    pub(crate) async fn read_unfinished(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
+        self.read_if(id, IS_OPEN).await
+    }
+
+    async fn read_if(&mut self, id: i64, condition: &str) -> sqlx::Result<Option<StoredMessage>> {
         let columns = format!(
             "{}, headers, payload, source, message_type, caused_by",
             RowKind::columns::<Db>()
         );
         let select = format!(
-            "{} WHERE id = {id} AND {IS_WAITING}",
+            "{} WHERE id = {id} AND {condition}",
             self.select_entries(&columns)
         );
         let Some(row) = Query::<Db>::new(select)

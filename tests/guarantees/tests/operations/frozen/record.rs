@@ -83,7 +83,7 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
         assert!(admin.clear_missed(source, "ada").await.unwrap());
     }
     let kinds = "(SELECT DISTINCT kind FROM inbox_reports) AS kinds";
-    sandbox.until_count(7, kinds).await;
+    sandbox.until_count(8, kinds).await;
     running.stop().await;
 
     // No relay and none of these consumers run from here on, so the next rows stay unsent and unprocessed.

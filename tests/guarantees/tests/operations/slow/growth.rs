@@ -18,7 +18,7 @@ use inbox_runtime::{InboxBuilder, Tx};
 use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 use crate::alerts::skip;
-use crate::background::until_logged;
+use crate::background::{STARTED, until_logged};
 
 const MINUTE: Duration = Duration::from_mins(1);
 const HOUR: Duration = Duration::from_hours(1);
@@ -263,14 +263,22 @@ fn quiet<Db: Metered>(sandbox: &Sandbox<Db>, pool: Pool<Db>) -> InboxBuilder<Db>
         .retention(Retention::default().purge(None))
 }
 
-/// Runs an inbox until `time` has passed and it has logged `text`.
-async fn run_once<Db: Metered>(inbox: InboxBuilder<Db>, time: Duration, text: &str) {
+/// Runs an inbox until it has logged `before`, `time` has passed, and it has logged `text`.
+async fn run_once<Db: Metered>(
+    inbox: InboxBuilder<Db>,
+    before: Option<&str>,
+    time: Duration,
+    text: &str,
+) {
     let (log, _guard) = EventLog::of_thread();
     let running = inbox.start().await;
     running.until_ready().await;
     let monitor = running.monitor();
     let is_measured = || monitor.relay().is_none_or(|it| it.counted_at.is_some());
     eventually("the relay's first poll", || async { is_measured() }).await;
+    if let Some(text) = before {
+        until_logged(&log, 1, &[text]).await;
+    }
     skip(time).await;
     until_logged(&log, 1, &[text]).await;
     running.stop().await;
@@ -287,7 +295,7 @@ async fn report<Db: Metered>(sandbox: &Sandbox<Db>, pool: Pool<Db>) {
         .run("DELETE FROM inbox_reports WHERE kind <> 'purge'")
         .await;
     let inbox = quiet(sandbox, pool).report_interval(MINUTE);
-    run_once(inbox, MINUTE, "counted the unfinished rows").await;
+    run_once(inbox, Some(STARTED), MINUTE, "counted the unfinished rows").await;
     let running = r#"UPDATE inbox_reports
         SET report = replace(report, '"next_in":null', '"next_in":{"secs":600,"nanos":0}')"#;
     sandbox.run(running).await;
@@ -308,6 +316,7 @@ async fn idle_reads<Db: Metered>(sandbox: &Sandbox<Db>) -> [i64; 2] {
         let inbox = quiet(sandbox, pool).relay(sandbox.broker.clone());
         run_once(
             inbox.retention(Retention::default().purge(policy)),
+            None,
             HOUR / 4,
             "the purge has finished",
         )

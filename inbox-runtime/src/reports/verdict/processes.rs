@@ -1,0 +1,189 @@
+//! The alerts that come from comparing the processes' reports. Each says what was seen, and not what it might mean.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use super::facts::{Facts, about};
+use crate::db::Timestamped;
+use crate::observe::{Alert, AlertKind, Subject, stale_verdict};
+use crate::reports::documents::{ProcessReport, elapsed};
+use crate::settings::is_same_queue;
+use crate::wording::span;
+
+#[cfg(test)]
+mod tests;
+
+/// The time within which three ends without a shutdown are a crash loop.
+const CRASH_PERIOD: Duration = Duration::from_mins(10);
+
+/// How long a successor must run to end a crash loop.
+const STABLE_AFTER: Duration = Duration::from_mins(2);
+
+type Row = Timestamped<ProcessReport>;
+
+/// Returns the reports of each consumer, in the same order. Those of relays without consumers have an empty name.
+fn by_consumer(reports: &[Row]) -> BTreeMap<&str, Vec<&Row>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for row in reports {
+        let names = row.report.consumers.keys();
+        for name in names.filter(|name| !name.is_empty() || row.report.consumers.len() == 1) {
+            all.entry(name.as_str()).or_default().push(row);
+        }
+    }
+    all
+}
+
+/// Finds consumers and sources without a process, and tables without any.
+pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
+    let is_present = |it: &Row| it.is_running(now) || it.has_just_stopped(now);
+    // The last report of each subject that has no process.
+    let mut gone = BTreeMap::new();
+    for (name, own) in by_consumer(reports) {
+        let (present, absent): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| is_present(it));
+        for row in absent.into_iter().filter(|_| !name.is_empty()) {
+            if present.is_empty() {
+                gone.entry(Subject::consumer(name)).or_insert(row);
+                break;
+            }
+            for source in unread_sources(name, row, &present) {
+                gone.entry(Subject::source(source)).or_insert(row);
+            }
+        }
+    }
+    if gone.is_empty() && !reports.iter().any(is_present) {
+        let Some(last) = reports.first() else {
+            let detail = "no process has reported in the last hour, so the state of the consumers is unknown; start \
+                one, and check that its reports are not turned off with `report_interval(None)`";
+            return vec![about("", AlertKind::NotReporting, None, detail.to_owned())];
+        };
+        gone.insert(Subject::default(), last);
+    }
+    let alerts = gone.into_iter().map(|(subject, last)| {
+        let (kind, event) = match last.report.next_in {
+            None => (AlertKind::NotRunning, "shut down"),
+            Some(_) => (
+                AlertKind::NotReporting,
+                "stopped reporting without a shutdown",
+            ),
+        };
+        let (what, process, ago) = (
+            subject.describe(),
+            &last.report.process,
+            span(last.age(now)),
+        );
+        let detail = format!("the last process of {what} ({process}) {event} {ago} ago");
+        Alert::new(kind, subject, Some(last.written_at), detail)
+    });
+    alerts.collect()
+}
+
+/// Returns the sources that an `absent` process read for a consumer, and that the `present` ones do not read. For
+/// example, the workers of a stored consumer keep reporting after the only process that receives its messages has died.
+fn unread_sources<'r>(consumer: &str, absent: &'r Row, present: &[&Row]) -> Vec<&'r String> {
+    let last = &absent.report;
+    // A deploy that removes or replaces a source has a successor that reads the others.
+    let is_replaced =
+        last.next_in.is_none() && present.iter().any(|it| !it.report.sources.is_empty());
+    let is_read = |source: &String| {
+        present.iter().any(|it| {
+            let mut queues = it.report.queues.values();
+            it.report.sources.contains_key(source)
+                || last
+                    .queues
+                    .get(source)
+                    .is_some_and(|own| queues.any(|other| is_same_queue(own, other)))
+        })
+    };
+    let sources = last
+        .sources
+        .keys()
+        .filter(|source| !is_replaced && !is_read(source));
+    sources
+        .filter(|source| {
+            last.subscriptions_to(source)
+                .any(|it| it.consumer == consumer)
+        })
+        .collect()
+}
+
+/// Finds the consumers whose processes keep dying. One of them is usually running, so nothing else would notice.
+pub(super) fn crash_loops(reports: &[Row], now: SystemTime) -> Vec<Alert> {
+    let follows = |later: &Row, earlier: &Row| {
+        elapsed(earlier.written_at, later.written_at) > later.report.uptime
+    };
+    let alerts = by_consumer(reports).into_iter().filter_map(|(name, own)| {
+        // The processes of a lost machine ran at the same time, so only one of them counts.
+        let mut ends = Vec::<&Row>::new();
+        for row in own.iter().rev().filter(|it| it.is_silent(now)) {
+            if ends.last().is_none_or(|previous| follows(row, previous)) {
+                ends.push(row);
+            }
+        }
+        let [first, _, _] = ends.array_windows().find(|[first, _, third]| {
+            elapsed(first.written_at, third.written_at) <= CRASH_PERIOD
+                && !own.iter().any(|it| follows(it, third) && it.report.uptime >= STABLE_AFTER)
+        })?;
+        let last = &ends.last()?.report;
+        let mut alert = about(name, AlertKind::CrashLoop, Some(first.written_at), String::new());
+        alert.detail = format!(
+            "{} processes of {} have ended one after another without a shutdown; the last one ({}) reported for {}, \
+             so check its log and its exit status",
+            ends.iter().filter(|it| it.written_at >= first.written_at).count(),
+            alert.subject.describe(),
+            last.process,
+            span(last.uptime),
+        );
+        Some(alert)
+    });
+    alerts.collect()
+}
+
+/// Notices if processes report, but none takes its turn. The trends then stand still, and nobody is ever behind.
+pub(super) fn not_counting(facts: &Facts<'_>) -> Option<Alert> {
+    let age = facts
+        .judged_at
+        .map_or(Duration::MAX, |at| elapsed(at, facts.now));
+    let mut running = facts.running().into_iter();
+    running
+        .any(|it| age.min(it.uptime) > it.limits.verdict_lifetime())
+        .then(|| stale_verdict(facts.judged_at))
+}
+
+/// Finds each consumer that takes messages in only some of a queue's processes.
+pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
+    let mut readers = BTreeSet::new();
+    for report in running {
+        for (source, queue) in &report.queues {
+            let subscriptions = report.subscriptions_to(source);
+            let taken = subscriptions.map(|it| (it.consumer.as_str(), it.message_type.as_deref()));
+            readers.insert((queue, BTreeSet::from_iter(taken)));
+        }
+    }
+    let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
+    for (queue, own) in &readers {
+        for (_, others) in readers
+            .iter()
+            .filter(|(other, _)| is_same_queue(other, queue))
+        {
+            for &(name, message_type) in own.difference(others) {
+                // A handler for all types takes this one too.
+                if !others.contains(&(name, None)) {
+                    let what = message_type.map_or("all types".to_owned(), |it| format!("{it:?}"));
+                    missing
+                        .entry(name)
+                        .or_default()
+                        .insert(format!("{what} from {queue}"));
+                }
+            }
+        }
+    }
+    let alerts = missing.into_iter().map(|(name, messages)| {
+        let messages = Vec::from_iter(messages).join(" and ");
+        let detail = format!(
+            "only some processes run the consumer `{name}` for {messages}, so it misses messages that the others \
+             receive; finish the deploy, or give it a separate queue"
+        );
+        about(name, AlertKind::PartlyDeployed, None, detail)
+    });
+    alerts.collect()
+}

@@ -1,0 +1,81 @@
+use std::time::UNIX_EPOCH;
+
+use serde_json::json;
+
+use super::AlertKind::{CrashLoop, NotReporting, NotRunning};
+use super::*;
+
+const NOW: u64 = 3_000;
+
+/// Returns the report of a process that ran from one second to another, and has not shut down.
+fn life((start, end): (u64, u64)) -> Row {
+    let report = json!({
+        "uptime": Duration::from_secs(end - start),
+        "next_in": Duration::from_secs(5),
+        "consumers": {"billing": {}, "": {}},
+        "sources": {"orders": true},
+        "subscriptions": [[{"consumer": "billing", "source": "orders"}, 1]],
+    });
+    Timestamped {
+        written_at: UNIX_EPOCH + Duration::from_secs(end),
+        report: serde_json::from_value(report).unwrap(),
+    }
+}
+
+fn stopped(mut row: Row) -> Row {
+    row.report.next_in = None;
+    row
+}
+
+/// Takes the reports oldest first.
+fn kinds(reports: impl IntoIterator<Item = Row>) -> Vec<AlertKind> {
+    let (mut reports, now) = (
+        Vec::from_iter(reports),
+        UNIX_EPOCH + Duration::from_secs(NOW),
+    );
+    reports.reverse();
+    let alerts = [crash_loops(&reports, now), missing(&reports, now)].concat();
+    alerts.iter().map(|it| it.kind).collect()
+}
+
+#[test]
+fn only_three_successive_ends_without_a_stable_successor_are_a_crash_loop() {
+    let crashes = [(0, 2_000), (2_010, 2_015), (2_030, 2_030)];
+    for (case, ends, successor, expected) in [
+        ("a loop", &crashes[..], 2_900, &[CrashLoop][..]),
+        ("an older sibling", &crashes, 0, &[CrashLoop]),
+        ("a stable successor", &crashes, 2_880, &[]),
+        ("two ends", &crashes[..2], 2_900, &[]),
+        (
+            "a lost machine",
+            &[(0, 2_000), (1, 2_001), (2, 2_002)],
+            2_900,
+            &[],
+        ),
+        (
+            "rare ends",
+            &[(0, 1_000), (1_010, 1_400), (1_410, 1_800)],
+            2_900,
+            &[],
+        ),
+    ] {
+        let lives = ends.iter().copied().chain([(successor, NOW)]);
+        assert_eq!(kinds(lives.map(life)), expected, "{case}");
+    }
+    let deploys = crashes.map(life).map(stopped);
+    assert_eq!(kinds(deploys.into_iter().chain([life((2_900, NOW))])), []);
+}
+
+#[test]
+fn a_shutdown_differs_from_silence_also_if_only_the_receiving_process_is_gone() {
+    let (receiver, mut worker) = (life((0, 2_000)), life((0, NOW)));
+    worker.report.sources.clear();
+    assert_eq!(kinds([]), [NotReporting]);
+    for (last, kind) in [
+        (receiver.clone(), NotReporting),
+        (stopped(receiver), NotRunning),
+    ] {
+        assert_eq!(kinds([last.clone()]), [kind]);
+        assert_eq!(kinds([last, worker.clone()]), [kind]);
+    }
+}

@@ -1,0 +1,109 @@
+//! The alerts for rows that have no age: dead letters, the keys that they block, the outbox and expired rows.
+
+use std::time::Duration;
+
+use super::facts::{Facts, about};
+use crate::db::{MAX_DELIBERATE_WAIT, OutboxSize, RowCounts, Tally};
+use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
+use crate::reports::documents::ProcessReport;
+use crate::wording::{count_of, format_duration, span};
+
+/// How long a row may be expired without an alert, unless the purge runs rarely.
+const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
+
+pub(super) fn dead_letters(counts: &RowCounts) -> Vec<Alert> {
+    let mut alerts = Vec::new();
+    for found in &counts.dead_letters {
+        let name = found.consumer.as_deref().unwrap_or_default();
+        let count = at_least(found, counts.unfinished.dead_letters, "open dead letter");
+        let detail = match name {
+            "" => format!("{count} reached no consumer"),
+            _ => format!("the consumer `{name}` has {count} to replay or discard"),
+        };
+        alerts.push(about(
+            name,
+            AlertKind::DeadLetters,
+            Some(found.since),
+            detail,
+        ));
+    }
+    for heads in &counts.dead_heads {
+        let name = heads.consumer.as_deref().unwrap_or_default();
+        let keys = at_least(heads, counts.unfinished.blocked_keys, "ordering key");
+        let detail = format!("the consumer `{name}` has {keys} blocked by dead letters");
+        alerts.push(about(
+            name,
+            AlertKind::BlockedKeys,
+            Some(heads.since),
+            detail,
+        ));
+    }
+    alerts
+}
+
+fn at_least(found: &Tally, total: u64, noun: &str) -> String {
+    match total {
+        OutboxSize::MAX_COUNT => format!("at least {}", count_of(found.count, noun)),
+        _ => count_of(found.count, noun),
+    }
+}
+
+pub(super) fn blocking(counts: &RowCounts) -> impl Iterator<Item = Alert> {
+    counts.oldest.iter().filter_map(|(name, oldest)| {
+        let ((id, since), limit) = (oldest.blocking?, format_duration(MAX_DELIBERATE_WAIT));
+        let detail = format!(
+            "a message of `{name}` will hold up its ordering key for more than {limit}; run `inbox waiting show {id}`"
+        );
+        Some(about(name, AlertKind::MessageBlocking, Some(since), detail))
+    })
+}
+
+pub(super) fn outbox(counts: &RowCounts, running: &[&ProcessReport]) -> Vec<Alert> {
+    let size = counts.unfinished.outbox;
+    let mut alerts = Vec::new();
+    // Without a relay, a resend never fails, so the lag does not show it.
+    if size.resending > 0 && !running.iter().any(|report| report.has_relay) {
+        let detail = "a resend is waiting for a relay with a publisher; start one, or run `inbox outbox cancel-resend`";
+        alerts.push(about("", AlertKind::OutboxBehind, None, detail.to_owned()));
+    }
+    for (kind, detail) in outbox_problems(size, [None, None]) {
+        // The outbox does not record when a message became a dead letter.
+        let since = counts.counted_at.checked_sub(size.lag);
+        let since = since.filter(|_| kind == AlertKind::OutboxBehind);
+        alerts.extend(detail.map(|detail| about("", kind, since, detail)));
+    }
+    alerts
+}
+
+pub(super) fn purge_behind(facts: &Facts<'_>) -> Option<Alert> {
+    let measured = facts.tables?;
+    // Jitter and restarts stretch the time between two runs.
+    let interval = facts
+        .reports
+        .iter()
+        .filter_map(|it| it.report.purge_interval)
+        .min();
+    let limit = MAX_PURGE_LAG.max(interval.unwrap_or_default().saturating_mul(2));
+    let table = measured
+        .report
+        .tables
+        .iter()
+        .max_by_key(|table| table.purge_lag)?;
+    let lag = table.purge_lag.filter(|lag| *lag > limit)?;
+    let cause = match interval {
+        Some(_) => "",
+        None => ", and no process has reported that it purges",
+    };
+    let detail = format!(
+        "the purge is {} behind in `{}`{cause}; run `inbox purge` to catch up",
+        span(lag),
+        table.name
+    );
+    let since = measured.written_at.checked_sub(lag);
+    Some(Alert::new(
+        AlertKind::PurgeBehind,
+        Subject::default(),
+        since,
+        detail,
+    ))
+}
