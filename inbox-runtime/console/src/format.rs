@@ -214,6 +214,19 @@ pub(super) fn headline(alert: &Alert) -> String {
     text
 }
 
+/// Returns the headline of a status that has no alerts, if it lacks the evidence that nothing needs attention.
+pub(super) fn lack_of_evidence(status: &Status) -> Option<String> {
+    let names = match &status.unreported_consumers[..] {
+        [] => return None,
+        [name] => format!("`{}`", line(name)),
+        [first, others @ ..] => format!("`{}` and {} more", line(first), others.len()),
+    };
+    Some(format!(
+        "No alerts, but no process has reported {names} in the last hour. A consumer without reports is stopped or \
+         retired, or has them turned off."
+    ))
+}
+
 /// Formats the age of an alert like `for 5 min`, if it is known.
 pub(super) fn alert_age(alert: &Alert) -> Option<String> {
     Some(format!(

@@ -8,7 +8,7 @@ use inbox_runtime::admin::{
     DeadLetterEntry, DeadLetterReason, MessageCounts, Partition, ProcessState, Status, StoredEntry,
     StoredMessage, TableStats, Unfinished, WaitingEntry, WaitingState,
 };
-use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::monitor::{Alert, AlertKind};
 use serde::Serialize;
 
 use super::format;
@@ -24,6 +24,14 @@ pub(super) fn consumer_name(name: &str) -> &str {
         "(no handler)"
     } else {
         name
+    }
+}
+
+/// Shows a state that is not always a problem. The alerts decide that, so nothing is red under a green headline.
+fn warning(status: &Status, word: &'static str) -> Cell {
+    match status.alerts.is_empty() {
+        true => Cell::text(word),
+        false => State(word, false),
     }
 }
 
@@ -65,7 +73,7 @@ pub(super) fn consumers(status: &Status) -> Table {
             ("median", handler_time(consumer.median)),
             ("p99", handler_time(consumer.p99)),
             ("busy", busy(consumer)),
-            ("catch-up", catch_up(consumer.catch_up)),
+            ("catch-up", catch_up(status, consumer.catch_up)),
             ("errors/h", if_any(errors, Number)),
         ]
     });
@@ -97,8 +105,8 @@ pub(super) fn consumer_state(status: &Status, name: &str, consumer: &ConsumerSta
         ConsumerState::Overdue => State("overdue", false),
         ConsumerState::Paused => State("paused", false),
         ConsumerState::BreakerOpen => State("breaker open", false),
-        ConsumerState::NotRunning => State("not running", false),
-        ConsumerState::NotReporting => State("not reporting", false),
+        ConsumerState::NotRunning => warning(status, "not running"),
+        ConsumerState::NotReporting => warning(status, "not reporting"),
         other => Cell::debug(other),
     }
 }
@@ -164,20 +172,28 @@ pub(super) fn busy(consumer: &ConsumerStatus) -> Cell {
         .map_or(Empty, |share| Figure(format!("{:.0}%", share * 100.0)))
 }
 
-pub(super) fn catch_up(estimate: CatchUp) -> Cell {
+pub(super) fn catch_up(status: &Status, estimate: CatchUp) -> Cell {
     match estimate {
         CatchUp::CaughtUp => Cell::text("caught up"),
         CatchUp::Unknown => Cell::text("unknown"),
         CatchUp::In(time) => Cell::text(format!("in {}", format::span(time))),
-        CatchUp::NotCatchingUp => State("not catching up", false),
+        CatchUp::NotCatchingUp => warning(status, "not catching up"),
         other => Cell::debug(other),
     }
+}
+
+fn has_source_down(alerts: &[Alert]) -> bool {
+    alerts.iter().any(|it| it.kind == AlertKind::SourceDown)
 }
 
 pub(super) fn sources(status: &Status) -> Table {
     let rows = status.sources.iter().map(|(name, source)| {
         let state = match (source.connected, source.processes) {
-            (_, 0) => State("not running", false),
+            (_, 0) => warning(status, "no reports"),
+            // The report at startup precedes the first connection.
+            (connected, all) if connected < all && !has_source_down(&status.alerts) => {
+                Cell::text("connecting")
+            }
             (0, _) => State("down", false),
             (connected, all) if connected < all => State("partly down", false),
             _ => State("up", true),
@@ -291,9 +307,9 @@ pub(super) fn processes(status: &Status) -> Table {
         let consumers = consumers.chain(process.has_relay.then_some("(relay)"));
         let state = match process.state {
             ProcessState::Running if process.alerts.is_empty() => State("running", true),
-            ProcessState::Running => State("unhealthy", false),
+            ProcessState::Running => warning(status, "unhealthy"),
             ProcessState::Stopped => Cell::text("stopped"),
-            ProcessState::Silent => State("silent", false),
+            ProcessState::Silent => warning(status, "silent"),
             other => Cell::debug(other),
         };
         [
@@ -301,7 +317,14 @@ pub(super) fn processes(status: &Status) -> Table {
             ("state", state),
             ("last report", Time(process.reported_at)),
             ("sources up", sources(true)),
-            ("sources down", sources(false)),
+            (
+                "sources down",
+                if has_source_down(&process.alerts) {
+                    sources(false)
+                } else {
+                    Empty
+                },
+            ),
             ("consumers", joined(consumers.collect())),
         ]
     });

@@ -163,7 +163,8 @@ fn timeline(history: &History) -> Table {
 fn heading(status: &Status, when_none: &str, command: impl Fn(&Alert) -> Option<String>) -> String {
     let installation = format!("Installation: {}", line(&status.installation));
     let Some(worst) = status.alerts.first() else {
-        return format!("{when_none}\n{installation}\n");
+        let headline = format::lack_of_evidence(status).unwrap_or_else(|| when_none.to_owned());
+        return format!("{headline}\n{installation}\n");
     };
     let mut alerts = grid(Some(width()));
     for alert in &status.alerts {

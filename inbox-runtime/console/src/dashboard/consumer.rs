@@ -72,7 +72,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
                 (actions(has_open_breaker(status)))
             }
             (alerts(request, status, |_| true))
-            (figures(&consumer))
+            (figures(status, &consumer))
             (links)
             @if let Some(error) = &consumer.last_error {
                 h2 { "Last error " span.note { (whole(&Cell::Time(error.at))) } }
@@ -94,14 +94,14 @@ fn whole(value: &Cell) -> Markup {
     cell(value, &value.to_text())
 }
 
-fn figures(consumer: &ConsumerStatus) -> Markup {
+fn figures(status: &Status, consumer: &ConsumerStatus) -> Markup {
     let figures = [
         ("oldest message", tables::oldest(consumer)),
         (
             "backlog",
             tables::backlog(consumer.backlog, consumer.is_backlog_partial),
         ),
-        ("catch-up", tables::catch_up(consumer.catch_up)),
+        ("catch-up", tables::catch_up(status, consumer.catch_up)),
         (
             "processed per second",
             tables::throughput(consumer.per_second, consumer.processes),

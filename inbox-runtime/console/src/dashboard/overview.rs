@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, ProcessState, Status};
-use inbox_runtime::monitor::AlertKind;
 use maud::{Markup, html};
 
 use super::alerts::below_headline;
@@ -12,7 +11,7 @@ use super::components::{section, section_if_any, table, with_code};
 use super::frame::is_in_use;
 use super::request::{PageError, PageRequest, Params};
 use super::sparkline::{legend, sparkline};
-use crate::format::{counts_age, headline, line};
+use crate::format::{counts_age, headline, lack_of_evidence, line};
 use crate::table::Cell;
 use crate::tables;
 
@@ -31,9 +30,10 @@ pub(super) async fn overview<Db: InboxDatabase>(
         Vec::from_iter(status.consumers.values()),
     );
     let content = html! {
-        @match status.alerts.first() {
-            None => h1.banner.good { "Nothing needs attention" },
-            Some(worst) => {
+        @match (status.alerts.first(), lack_of_evidence(status)) {
+            (None, None) => h1.banner.good { "Nothing needs attention" },
+            (None, Some(text)) => h1.banner { (with_code(&text)) },
+            (Some(worst), _) => {
                 h1.banner.bad { (with_code(&headline(worst))) }
                 (below_headline(request, status))
             }
@@ -95,10 +95,6 @@ fn tiles(status: &Status) -> Markup {
             "system",
         ),
     ];
-    let has_blocked_alert = status
-        .alerts
-        .iter()
-        .any(|it| it.kind == AlertKind::BlockedKeys);
     let tile = |label, count, view, is_bad| {
         html! {
             a.tile.bad[is_bad] href=(Params::view(view).link()) { strong { (Cell::Count(count).to_text()) } " " (label) }
@@ -108,8 +104,8 @@ fn tiles(status: &Status) -> Markup {
         div.tiles {
             @for (label, count, view) in figures { @if is_in_use(view, status) { (tile(label, count, view, false)) } }
             @for (label, count, view) in problems {
-                // A key that a retry blocks briefly is no problem.
-                @if count > 0 { (tile(label, count, view, view != "waiting" || has_blocked_alert)) }
+                // Neither a lost machine nor a key that a retry blocks briefly needs attention.
+                @if count > 0 { (tile(label, count, view, !status.alerts.is_empty())) }
             }
         }
     }

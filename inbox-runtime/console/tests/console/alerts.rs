@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox_guarantees::alerts::{until_cleared, until_listed, until_raised};
+use inbox_guarantees::http::Client;
 use inbox_guarantees::redis::TestStream;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database_tiered, order,
@@ -20,6 +21,7 @@ use sqlx::{Pool, Postgres};
 use tokio::sync::watch;
 
 use crate::cli::{asked, inbox, url_of};
+use crate::dashboard::serve;
 use crate::incident::{Incident, Served, World};
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -458,4 +460,46 @@ mod slow {
         browser.sees("breaker of consumer `billing`: done").await;
         running.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_headline_is_green_only_with_evidence_and_has_nothing_red_below_it() {
+    let sandbox = Postgres::fresh(10).await;
+    let running = billing(&sandbox.pool, sandbox.broker.queue("orders"))
+        .start()
+        .await;
+    sandbox
+        .until_count(1, "inbox_reports WHERE kind = 'verdict'")
+        .await;
+    let lost_machine =
+        "INSERT INTO inbox_reports SELECT kind, n, report, now() - interval '1 minute', expires_at
+        FROM inbox_reports, generate_series(1, 13) AS n WHERE kind = 'process'";
+    sandbox.run(lost_machine).await;
+    let url = serve(&sandbox.pool).await;
+    let overview = async || Client::default().get(&url).await.text().to_owned();
+    let page = overview().await;
+    assert!(
+        page.contains("Nothing needs attention") && page.contains("processes silent"),
+        "{page}"
+    );
+    assert!(
+        !page.contains("tile bad") && !page.contains("state bad"),
+        "{page}"
+    );
+
+    let unseen = sandbox
+        .builder()
+        .source("events", sandbox.broker.queue("events"));
+    let unseen = unseen
+        .register(audit::handler())
+        .report_interval(None)
+        .start()
+        .await;
+    let status = inbox(&sandbox.url, "status", 0).await;
+    assert!(
+        status.starts_with("No alerts, but no process has reported `audit`"),
+        "{status}"
+    );
+    assert!(!overview().await.contains("banner good"));
+    tokio::join!(running.stop(), unseen.stop());
 }
