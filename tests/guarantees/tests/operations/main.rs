@@ -34,6 +34,8 @@ mod ordering;
 #[cfg(feature = "servers")]
 mod orm;
 #[cfg(feature = "servers")]
+mod overdue;
+#[cfg(feature = "servers")]
 mod pausing;
 #[cfg(feature = "servers")]
 mod rate_limit;
