@@ -229,7 +229,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         let mut running = pin!(joined(self.spawn_tasks()));
         tokio::select! {
             _ = cx.unless_stopped(shutdown) => {}
-            () = log_alerts(cx.monitor.alerts()) => {}
+            () = log_alerts(|| cx.monitor.health().alerts) => {}
             () = cx.monitor.update_gauges() => {}
         }
         tracing::info!(timeout = ?cx.settings.shutdown_timeout, "stopping");

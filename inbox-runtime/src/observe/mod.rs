@@ -20,8 +20,8 @@ mod trace;
 
 pub use activity::LastError;
 pub(crate) use activity::{Activity, Workers};
-pub(crate) use alerts::{ALERT_AFTER, Alerts, TaskHealth, log_alerts, stale_verdict};
 pub use alerts::{Alert, AlertKind, LOG_FILTER, Subject};
+pub(crate) use alerts::{Alerts, TaskHealth, log_alerts, stale_verdict};
 pub(crate) use backlog::BacklogTracker;
 pub(crate) use clock::Clock;
 pub(crate) use counts::Counters;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use indexmap::IndexMap;
 use tokio::time::{Instant, sleep};
 
-use super::active::Alerts;
+use super::alert::{Alert, AlertKind};
 
 /// A `tracing-subscriber` filter that shows the inbox's logs and silences its client libraries.
 ///
@@ -24,20 +24,24 @@ use super::active::Alerts;
 pub const LOG_FILTER: &str = "info,sqlx=warn,sqlx::query=off,lapin=off,async_nats=off,rdkafka=off,librdkafka=off,aws_smithy_runtime=error";
 
 /// How long an alert must last to be logged as an error. A server restart or a single fault clears sooner.
-pub(crate) const ALERT_AFTER: Duration = Duration::from_mins(2);
+const ALERT_AFTER: Duration = Duration::from_mins(2);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const REPEAT: Duration = Duration::from_mins(1);
 
 /// Logs each alert as an error every minute once it has lasted for [`ALERT_AFTER`]. Runs until dropped.
-pub(crate) async fn log_alerts(alerts: &Alerts) {
+pub(crate) async fn log_alerts(alerts: impl Fn() -> Vec<Alert>) {
     // For each alert of the last check: when to log it next, and whether it has been logged.
     let mut schedule = IndexMap::new();
     loop {
         sleep(CHECK_INTERVAL).await;
         let now = Instant::now();
         let mut previous = std::mem::take(&mut schedule);
-        for alert in alerts.all() {
+        // A dead letter was logged when it was written, and may rightly stay open for days.
+        for alert in alerts()
+            .into_iter()
+            .filter(|it| it.kind != AlertKind::DeadLetters)
+        {
             let key = (alert.kind, alert.subject.clone());
             let next = match previous.swap_remove(&key) {
                 None => (now + ALERT_AFTER, false),
@@ -65,7 +69,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::observe::ConditionTracker;
+    use crate::observe::{Alerts, ConditionTracker};
 
     #[tokio::test(start_paused = true)]
     async fn an_outage_logs_an_error_every_minute_starting_with_the_second() {
@@ -84,7 +88,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = log_alerts(&alerts) => {}
+            () = log_alerts(|| alerts.all()) => {}
             () = outages => {}
         }
         drop(logging);

@@ -9,6 +9,6 @@ mod task;
 pub(crate) use active::Alerts;
 pub use alert::{Alert, AlertKind, Subject};
 pub use log::LOG_FILTER;
-pub(crate) use log::{ALERT_AFTER, log_alerts};
+pub(crate) use log::log_alerts;
 pub(crate) use shared::{SharedAlerts, stale_verdict};
 pub(crate) use task::TaskHealth;

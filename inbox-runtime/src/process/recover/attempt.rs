@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use super::dead_letter;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase};
 use crate::log_limit::log_limited;
-use crate::observe::ALERT_AFTER;
 use crate::process::attempts::FailedAttempt;
 use crate::process::connection::Connection;
 use crate::process::group::Member;
@@ -49,8 +48,9 @@ pub(super) async fn count<Db: InboxDatabase>(
         failure = failure.as_str(),
         "the handler failed"
     );
-    // With little traffic, the alert for ten failures never fires.
-    if since_first >= ALERT_AFTER && retry_after.is_none() && handler.counters.alarm.try_acquire() {
+    // Between two calls of `process`, a message has no age, so no alert may cover it.
+    let is_overdue = since_first >= conn.cx.settings.behind_threshold && retry_after.is_none();
+    if is_overdue && handler.counters.alarm.try_acquire() {
         tracing::error!(
             consumer = %handler.consumer,
             message_id = %member.id,
