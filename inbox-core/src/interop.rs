@@ -74,13 +74,13 @@ impl<'t, Db: Database> Acquire<'t> for &'t mut Tx<Db> {
     #[track_caller]
     fn acquire(self) -> BoxFuture<'t, sqlx::Result<Self::Connection>> {
         self.start_statement();
-        Box::pin(ready(Ok(self.lend())))
+        Box::pin(ready(Ok(self.borrow_connection())))
     }
 
     #[track_caller]
     fn begin(self) -> BoxFuture<'t, sqlx::Result<Transaction<'t, Db>>> {
         self.start_statement();
-        Transaction::begin(self.lend(), None)
+        Transaction::begin(self.borrow_connection(), None)
     }
 }
 

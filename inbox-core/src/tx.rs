@@ -172,7 +172,7 @@ impl<Db: Database> Tx<Db> {
 
     /// Lends the connection to the application. A test cannot see its statements, so it reports the caller instead.
     #[track_caller]
-    pub(crate) fn lend(&mut self) -> &mut Db::Connection {
+    pub(crate) fn borrow_connection(&mut self) -> &mut Db::Connection {
         if let Some(fault) = &self.fault {
             fault.record_borrower(Location::caller());
         }
@@ -222,7 +222,7 @@ impl<Db: Database> Deref for Tx<Db> {
 impl<Db: Database> DerefMut for Tx<Db> {
     #[track_caller]
     fn deref_mut(&mut self) -> &mut Self::Target {
-        self.lend()
+        self.borrow_connection()
     }
 }
 
