@@ -1,4 +1,4 @@
-//! Recognizes the statements that must not reach the server as they are, by their first keywords.
+//! Recognizes the statements that must not reach the server as they are, by their tokens alone.
 //!
 //! A text may hold several statements, and a `COMMIT` among them would commit the claim with half of the effects.
 //! Finding their starts needs only the rules for quotes and comments, from section 4.1 of PostgreSQL's manual.
@@ -7,7 +7,18 @@
 pub(crate) const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 
 /// Diesel sends these when it connects. sqlx has set both.
-const SETUP: [&str; 2] = ["SET TIME ZONE 'UTC'", "SET CLIENT_ENCODING TO 'UTF8'"];
+const SETUP: [&str; 2] = [SET_UTC, "SET CLIENT_ENCODING TO 'UTF8'"];
+pub(crate) const SET_UTC: &str = "SET TIME ZONE 'UTC'";
+
+const COPY: &str =
+    "COPY; use INSERT or SELECT, or call `copy_in_raw` on the handler's `tx` outside the loan";
+
+const SESSION_LOCKS: [&str; 4] = [
+    "pg_advisory_lock",
+    "pg_advisory_lock_shared",
+    "pg_try_advisory_lock",
+    "pg_try_advisory_lock_shared",
+];
 
 /// deadpool-postgres recycles a connection with this. It would erase a tenant's setting, and the guard that keeps the
 /// inbox's session read-only.
@@ -29,7 +40,7 @@ pub(crate) enum Command {
     /// `SAVEPOINT`, `RELEASE` or `ROLLBACK TO`, with a name that the loan does not use.
     Savepoint(String),
     /// What is not supported, and the remedy.
-    Refused(&'static str),
+    Refused(String),
     Other(String),
 }
 
@@ -79,16 +90,18 @@ fn recognize(sql: &str) -> Option<Command> {
     }
     Some(match &words[..] {
         ["BEGIN", rest @ ..] | ["START", "TRANSACTION", rest @ ..] => Command::Begin(modes(rest)?),
+        // A custom setting can have a keyword as its prefix, as in `transaction.id`.
+        ["SET", prefix, ".", name, ..] => {
+            let name = format!("{prefix}.{name}").to_lowercase();
+            Command::Refused(lasting_setting(&format!("SET {name} ..")))
+        }
         ["SET", "TRANSACTION", rest @ ..] => Command::SetTransaction(modes(rest)?),
-        [
-            "SET",
-            "CHARACTERISTICS" | "DEFAULT_TRANSACTION_ISOLATION" | "DEFAULT_TRANSACTION_READ_ONLY",
-            ..,
-        ] => Command::Refused("defaults for transactions; name the options in BEGIN"),
-        // A pool's setup would redirect the writes of other connections, and of later messages.
-        ["SET", "SEARCH_PATH" | "SCHEMA", ..] | ["RESET", "ALL"] => Command::Refused(
-            "SET search_path or RESET ALL; use SET LOCAL, or configure the inbox's pool instead",
-        ),
+        ["SET", "LOCAL" | "CONSTRAINTS", ..] => return None,
+        // The value may be a user's data, so the error has only the name.
+        ["SET", name, ..] => {
+            Command::Refused(lasting_setting(&format!("SET {} ..", name.to_lowercase())))
+        }
+        ["RESET", "ALL"] => Command::Refused(lasting_setting("RESET ALL")),
         ["COMMIT" | "END"] | ["COMMIT" | "END", "AND", "NO", "CHAIN"] => Command::Commit,
         ["ROLLBACK" | "ABORT"] | ["ROLLBACK" | "ABORT", "AND", "NO", "CHAIN"] => Command::Rollback,
         // All versions of sqlx use the same names. A rollback would stop at the driver's savepoint instead of ours.
@@ -96,15 +109,70 @@ fn recognize(sql: &str) -> Option<Command> {
             Command::Savepoint(sql.replace("_sqlx_savepoint_", "_lent_savepoint_"))
         }
         ["COMMIT" | "END" | "ROLLBACK" | "ABORT", ..] | ["PREPARE", "TRANSACTION", ..] => {
-            Command::Refused("two-phase commit or AND CHAIN; use a plain COMMIT or ROLLBACK")
+            Command::Refused("two-phase commit or AND CHAIN; use a plain COMMIT or ROLLBACK".into())
         }
-        ["COPY", ..] => Command::Refused(
-            "COPY; use INSERT or SELECT, or call `copy_in_raw` on the handler's `tx` outside the loan",
+        ["COPY", ..] => Command::Refused(COPY.into()),
+        ["LISTEN", ..] => Command::Refused(
+            "LISTEN; listen on a connection of your own, outside the handler".into(),
         ),
-        ["LISTEN", ..] => {
-            Command::Refused("LISTEN; listen on a connection of your own, outside the handler")
+        _ => Command::Refused(lasting_state(sql)?),
+    })
+}
+
+/// Describes a refused `SET` or `RESET`. Later messages would inherit it, and might write as this message's tenant.
+pub(crate) fn lasting_setting(statement: &str) -> String {
+    format!(
+        "`{statement}`, which would outlive it; use SET LOCAL, name a transaction's options in BEGIN, or configure the \
+         inbox's pool instead"
+    )
+}
+
+/// Describes a call or a temporary table that belongs to the session, if the statement has one.
+fn lasting_state(sql: &str) -> Option<String> {
+    let is = |word: &str, names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(word));
+    // For each open parenthesis, whether it has the arguments of `set_config`.
+    let mut calls = Vec::new();
+    let (mut recent, mut has_lasting_table) = ([""; 4], false);
+    for word in tokens(sql).filter(|token| is_word(token)) {
+        recent = [recent[1], recent[2], recent[3], word];
+        match recent {
+            [.., function, "("] => {
+                let function = function.trim_matches('"');
+                // The unlock would precede the real commit, so the next holder would read the old rows.
+                if is(function, &SESSION_LOCKS) {
+                    let local = function.to_lowercase().replace("_lock", "_xact_lock");
+                    return Some(format!(
+                        "`{function}`, whose lock belongs to the session; use `{local}`"
+                    ));
+                }
+                calls.push(is(function, &["set_config"]));
+            }
+            [_, before, last, ")"] => {
+                let is_set_config = calls.pop() == Some(true);
+                if is_set_config && before == "," && is(last, &["false"]) {
+                    return Some("`set_config(.., false)`, which would outlive it; use `set_config(.., true)`".into());
+                }
+            }
+            // `temp` is also a valid name, as in `INSERT INTO temp` and `SELECT 1 INTO temp FROM t`.
+            [first, before, temp, after] if is(temp, &["temp", "temporary"]) => {
+                has_lasting_table |= if is(before, &["into"]) {
+                    !is(first, &["insert", "merge"]) && !is(after, &["from", "."])
+                } else {
+                    is(before, &["create", "local", "global"]) && is(after, &["table"])
+                };
+            }
+            [first, second, schema, "."] if is(schema, &["pg_temp"]) => {
+                has_lasting_table |=
+                    is(first, &["create", "not"]) && is(second, &["table", "exists"]);
+            }
+            [.., commit, drop] if is(commit, &["commit"]) && is(drop, &["drop"]) => {
+                has_lasting_table = false
+            }
+            _ => {}
         }
-        _ => return None,
+    }
+    has_lasting_table.then(|| {
+        "a temporary table that would outlive it; use CREATE TEMP TABLE with ON COMMIT DROP".into()
     })
 }
 

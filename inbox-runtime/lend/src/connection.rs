@@ -15,7 +15,7 @@ use pgwire::messages::response::{
 };
 use pgwire::messages::startup::{Authentication, ParameterStatus, Startup};
 
-use crate::command::{Command, Modes, commands};
+use crate::command::{Command, Modes, commands, lasting_setting};
 use crate::failure::Failure;
 use crate::forward::{self, Values};
 use crate::prepare::{Prepared, oid};
@@ -163,6 +163,8 @@ impl Connection {
             Ok([Command::Other(_)]) | Err(_) => {
                 return Ok(Some(Request::Forward(Forward::Prepare(parse))));
             }
+            // Its parameters are unknown, so the driver would fail on their number before it learned the remedy.
+            Ok([Command::Refused(what)]) => return Err(Failure::Refused(what)),
             Ok([command]) => Statement::Command(command),
         };
         self.add_statement(parse.name, statement);
@@ -237,12 +239,14 @@ impl Connection {
                 self.wire.send(&EmptyQueryResponse::new());
                 return Ok(None);
             }
-            Command::Setup(sql) if !self.is_new => Request::Forward(Forward::Query(sql)),
+            Command::Setup(sql) if !self.is_new => {
+                return Err(Failure::Refused(lasting_setting(&sql)));
+            }
             Command::Setup(_) | Command::Reset => {
                 self.complete("SET");
                 return Ok(None);
             }
-            Command::Refused(what) => return Err(Failure::refused(what)),
+            Command::Refused(what) => return Err(Failure::Refused(what)),
             Command::Begin(modes) => Request::Begin(modes),
             Command::SetTransaction(modes) => Request::SetTransaction(modes),
             Command::Commit => Request::Commit,

@@ -63,7 +63,9 @@ use crate::socket::Listener;
 /// Even if `work` returns `Ok`, this returns an error in these cases:
 ///
 /// - The driver used `COPY`, `LISTEN`, a portal, values in text format, a multirange, two-phase commit or `AND CHAIN`.
-/// - It connected with options, a user or a database of its own, or changed the session's `search_path`.
+/// - It connected with options, a user or a database of its own.
+/// - It would have changed the session, with `SET` instead of `SET LOCAL`, `set_config(.., false)`, `RESET ALL`, a
+///   session's advisory lock, or a temporary table without `ON COMMIT DROP`.
 /// - It asked for a higher isolation level than the handler has.
 /// - A connection waited for five seconds while another was idle in a transaction.
 /// - The server reported a deadlock or a serialization failure, which only a new transaction can resolve.

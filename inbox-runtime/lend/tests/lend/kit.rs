@@ -71,9 +71,13 @@ async fn a_write_to_the_applications_own_url_is_found() {
 async fn a_setting_that_outlives_its_connection_is_found() {
     let work = Work::lent(async |url, message| {
         let mut conn = connect(&url).await?;
-        run(&mut conn, "SET app.tenant = 'acme'").await?;
+        // The loan itself refuses a plain SET.
+        run(&mut conn, "DO $$ BEGIN SET app.tenant = 'acme'; END $$").await?;
         write(&mut conn, &message.id).await
     });
     let panic = check(&Postgres::fresh(10).await, work).await.unwrap_err();
-    assert!(panic.contains("app.tenant"), "{panic}");
+    assert!(
+        panic.contains("beyond its transaction") && panic.contains("app.tenant"),
+        "{panic}"
+    );
 }

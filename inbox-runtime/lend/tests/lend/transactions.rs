@@ -342,19 +342,17 @@ async fn a_rolled_back_transaction_keeps_no_lock() {
 
 #[tokio::test]
 async fn diesels_setup_is_ignored_only_on_a_new_connection() {
-    let work = Work::lent(async |url, _| {
+    let work = Work::lent(async |url, message| {
         let mut conn = connect(&url).await?;
-        run(&mut conn, "SET TIME ZONE 'Asia/Tokyo'").await?;
-        for conn in [&mut connect(&url).await?, &mut conn] {
-            run(&mut *conn, "SET TIME ZONE 'UTC'").await?;
-            let zone: String = sqlx::query_scalar("SHOW TIME ZONE")
-                .fetch_one(&mut *conn)
-                .await?;
-            write(conn, &zone).await?;
+        if message.id == "used" {
+            run(&mut conn, "SELECT 1").await?;
         }
-        Ok(())
+        run(&mut conn, "SET TIME ZONE 'UTC'").await?;
+        write(&mut conn, &message.id).await
     });
-    assert_eq!(work.on(&["m"]).await.ledger().await, ["Asia/Tokyo", "UTC"]);
+    let sandbox = work.on(&["new", "used"]).await;
+    assert_dead_letters(&sandbox, &["use SET LOCAL"]).await;
+    assert_eq!(sandbox.ledger().await, ["new"]);
 }
 
 mod slow {
