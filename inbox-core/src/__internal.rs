@@ -5,7 +5,7 @@ pub use crate::database::errors::{self, ErrorClass};
 pub use crate::database::outbox::{channel, storable_key};
 pub use crate::derived::deduplication_id;
 pub use crate::error::{chain, with_causes};
-pub use crate::fault::StatementFault;
+pub use crate::fault::{StatementFault, WatchedLoan};
 pub use crate::handler::batch::{DecodeBatch, SingleMessage};
 pub use crate::handler::function::{Handler, HandlerFuture, HandlerSteps, HandlerTx};
 pub use crate::handler::hooks::Hooks;
@@ -26,7 +26,7 @@ pub use crate::outgoing::{
     Cause, Published, RunningCall, Target, check_without_tenant, default_created_at,
 };
 pub use crate::publish::{MAX_DESTINATION_BYTES, application_writes};
-pub use crate::tx::WorkerTx;
+pub use crate::tx::{WorkerTx, unwatched, watch_loan};
 
 /// Changes the driver's transaction depth.
 pub mod driver {

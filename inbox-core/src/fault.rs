@@ -1,9 +1,9 @@
-//! Lets a test see the statements of a handler, and make one of them fail.
+//! Lets a test see the statements and loans of a handler, and make one statement fail.
 
 use std::collections::BTreeSet;
 use std::panic::Location;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Counts the statements that handlers run outside savepoints, and fails a chosen one.
 #[derive(Debug, Default)]
@@ -14,6 +14,8 @@ pub struct StatementFault {
     /// The code that borrowed the connection, whose statements bypass this fault.
     borrowers: Mutex<BTreeSet<&'static Location<'static>>>,
     has_skipped: AtomicBool,
+    open_loans: AtomicUsize,
+    has_unused_loan: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -76,6 +78,16 @@ impl StatementFault {
         lock(&self.borrowers).iter().copied().collect()
     }
 
+    /// Returns `true` while a handler is lending its transaction.
+    pub fn has_open_loan(&self) -> bool {
+        self.open_loans.load(Relaxed) > 0
+    }
+
+    /// Returns `true` if a loan has succeeded without any connection since the last call.
+    pub fn take_unused_loan(&self) -> bool {
+        self.has_unused_loan.swap(false, Relaxed)
+    }
+
     pub(crate) fn record_borrower(&self, place: &'static Location<'static>) {
         lock(&self.borrowers).insert(place);
     }
@@ -83,6 +95,28 @@ impl StatementFault {
     #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
     pub(crate) fn record(&self, statement: &str) {
         lock(&self.recorded).insert(statement.to_owned());
+    }
+}
+
+/// A call of `inbox_lend::lend` that is running in the test kit.
+#[derive(Debug)]
+pub struct WatchedLoan(Arc<StatementFault>);
+
+impl WatchedLoan {
+    pub(crate) fn new(fault: Arc<StatementFault>) -> Self {
+        fault.open_loans.fetch_add(1, Relaxed);
+        Self(fault)
+    }
+
+    /// Records that the loan has succeeded although nothing connected to it.
+    pub fn record_unused(&self) {
+        self.0.has_unused_loan.store(true, Relaxed);
+    }
+}
+
+impl Drop for WatchedLoan {
+    fn drop(&mut self) {
+        self.0.open_loans.fetch_sub(1, Relaxed);
     }
 }
 

@@ -12,7 +12,7 @@ use sqlx::pool::PoolConnection;
 use crate::database::Database;
 use crate::database::errors::ErrorClass;
 use crate::driver;
-use crate::fault::StatementFault;
+use crate::fault::{StatementFault, WatchedLoan};
 use crate::message::ConsumerName;
 use crate::outgoing::{Cause, HandlerOutbox, Published, RunningCall, Target};
 use crate::tables::Tables;
@@ -232,6 +232,17 @@ impl<Db: Database> fmt::Debug for Tx<Db> {
             .field("database", &Db::NAME)
             .finish_non_exhaustive()
     }
+}
+
+/// Returns the connection for a loan's own housekeeping, which the test kit must not attribute to the handler.
+pub fn unwatched<Db: Database>(tx: &mut Tx<Db>) -> &mut Db::Connection {
+    &mut tx.conn
+}
+
+/// Tells the test kit that a loan is open, until the result is dropped. Returns `None` outside the kit.
+#[must_use]
+pub fn watch_loan<Db: Database>(tx: &Tx<Db>) -> Option<WatchedLoan> {
+    tx.fault.clone().map(WatchedLoan::new)
 }
 
 /// The inbox's handle to a [`Tx`], with the operations that a handler must not use.

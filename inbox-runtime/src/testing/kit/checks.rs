@@ -184,7 +184,8 @@ where
     /// Makes each of the handler's SQL statements fail once, and checks that the handler returns the error.
     ///
     /// Returns notes about [unchecked statements](Self#unchecked-statements). These include the statements in a
-    /// savepoint, because a handler may recover from their errors.
+    /// savepoint, because a handler may recover from their errors. It also notes a [loan](crate::guide::other_drivers)
+    /// in which nothing connected.
     pub async fn swallowed_errors(&mut self) -> Vec<String> {
         let (process, baseline) = self.begin().await;
         let calls = |points: &[FailPoint]| {
@@ -205,7 +206,8 @@ where
             assert!(
                 calls(&process.tripwire.take_points()) > calls(&baseline.points),
                 "a handler returned Ok although this statement failed: {statement}\n\
-                 help: return the error with `?`, or run statements that may fail in `tx.savepoint()`"
+                 help: return the error with `?`, or run statements that may fail in `tx.savepoint()`; in a loan, use \
+                 a transaction of the driver instead"
             );
             let what = format!("that failed once at `{statement}`");
             self.expect(&process, &trial, &baseline, &what).await;
@@ -224,7 +226,9 @@ where
             unchecked
                 .push("anything, because no statement ran in the handler's transaction".to_owned());
         }
-        notes("swallowed_errors", unchecked)
+        let mut notes = notes("swallowed_errors", unchecked);
+        notes.extend(process.note_unused_loan());
+        notes
     }
 
     /// Checks that a handler leaves no state on its connection, where other messages and your application would see it.
@@ -264,6 +268,10 @@ where
         trial.send(&process.broker);
         finish(&process, &trial, "that was delivered normally").await;
         let change = self.change(&trial).await;
+        if change == 0 {
+            // This may be the reason, for example if a spawned task had not connected before its loan ended.
+            process.note_unused_loan();
+        }
         assert!(
             change != 0,
             "a message was processed, but the effect is still {}\n\

@@ -27,7 +27,8 @@ use crate::observe::Monitor;
 /// # Panics
 ///
 /// The methods panic if the test cannot continue, for example because the configuration is invalid, the database is
-/// unavailable, or a table is missing. A handler's failure does not panic, and is returned as a [`TestOutcome`].
+/// unavailable, a table is missing, or a handler blocks its thread during a [loan](crate::guide::other_drivers).
+/// A handler's failure does not panic, and is returned as a [`TestOutcome`].
 ///
 /// # Cancel safety
 ///
@@ -150,6 +151,7 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
                 .publish(&route.source, process.read(route, message));
         }
         process.work().await;
+        process.note_unused_loan();
         let mut outcomes = Vec::new();
         for (before, route, message) in sent {
             outcomes.push(match process.outcome(route, &message).await {

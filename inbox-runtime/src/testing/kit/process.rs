@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::io::Write as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use inbox_core::adapter::Source;
 use inbox_core::{Envelope, Place};
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::Dispatch;
@@ -34,6 +36,10 @@ use crate::wording::list;
 /// How long the inbox may stay busy before the test fails.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 
+/// How long the inbox's thread may be blocked during a loan. A synchronous driver would wait forever, because the same
+/// thread has to answer it.
+const BLOCKING_LIMIT: Duration = Duration::from_secs(5);
+
 /// The polling interval, which is also the resolution of SQLite's clock.
 const TICK: Duration = Duration::from_millis(1);
 
@@ -48,16 +54,24 @@ pub(super) struct Process<Db: InboxDatabase> {
     real_sources: HashMap<String, Arc<dyn Source>>,
     /// The test's pool, for reading the inbox's tables.
     pool: Pool<Db>,
+    runtime: Handle,
     thread: ThreadGuard,
 }
 
 /// Stops and joins its thread when it is dropped.
-struct ThreadGuard(CancellationToken, Option<JoinHandle<()>>);
+struct ThreadGuard {
+    end: CancellationToken,
+    handle: Option<JoinHandle<()>>,
+    /// Whether a handler may be blocking the thread. Joining it would then hang the test instead of failing it.
+    is_stuck: AtomicBool,
+}
 
 impl Drop for ThreadGuard {
     fn drop(&mut self) {
-        self.0.cancel();
-        drop(self.1.take().map(JoinHandle::join));
+        self.end.cancel();
+        if !self.is_stuck.load(Relaxed) {
+            drop(self.handle.take().map(JoinHandle::join));
+        }
     }
 }
 
@@ -83,7 +97,8 @@ impl<Db: InboxDatabase> Process<Db> {
                 .receivers
                 .iter()
                 .map(|receiver| receiver.route.clone());
-            drop(started.send(Ok((Arc::clone(&inbox.dispatcher), Vec::from_iter(routes)))));
+            let (dispatcher, routes) = (Arc::clone(&inbox.dispatcher), Vec::from_iter(routes));
+            drop(started.send(Ok((dispatcher, routes, Handle::current()))));
             inbox.run_until(std::future::pending()).await;
             // The pool's connections need this runtime after the shutdown too.
             std::future::pending::<()>().await;
@@ -92,8 +107,12 @@ impl<Db: InboxDatabase> Process<Db> {
         let running = end.clone().run_until_cancelled_owned(running.boxed());
         let log = tracing::dispatcher::get_default(Dispatch::clone);
         let thread = thread::spawn(move || _ = with_default(&log, || runtime().block_on(running)));
-        let thread = ThreadGuard(end, Some(thread));
-        let (dispatcher, routes) = or_panic(or_panic(start.await));
+        let thread = ThreadGuard {
+            end,
+            handle: Some(thread),
+            is_stuck: AtomicBool::new(false),
+        };
+        let (dispatcher, routes, runtime) = or_panic(or_panic(start.await));
         Self {
             cx: Arc::clone(&dispatcher.cx),
             dispatcher,
@@ -103,13 +122,14 @@ impl<Db: InboxDatabase> Process<Db> {
             routes,
             real_sources,
             pool: setup.pool.clone(),
+            runtime,
             thread,
         }
     }
 
     /// Returns a function that crashes the process from its own thread. It unwinds the current task and drops the rest.
     pub(super) fn crash(&self) -> impl FnOnce() + Send + use<Db> {
-        let end = self.thread.0.clone();
+        let end = self.thread.end.clone();
         move || {
             end.cancel();
             // A crashed process would not log anything.
@@ -225,7 +245,9 @@ impl<Db: InboxDatabase> Process<Db> {
     async fn work_on(&self, due: Due) -> Option<Duration> {
         let (mut time_limit, backlog) = (TimeLimit::new(TIME_LIMIT), &self.dispatcher.backlog);
         let conn = &mut self.connection().await;
-        while !self.thread.0.is_cancelled() {
+        let new_probe = || (self.runtime.spawn(async {}), TimeLimit::new(BLOCKING_LIMIT));
+        let mut probe = None;
+        while !self.thread.end.is_cancelled() {
             // Check the broker first, because a message leaves it only after the database has it.
             let is_delivered = self.broker.until_idle().now_or_never().is_some();
             let found = or_panic(self.rows(conn).unfinished(due).await);
@@ -246,13 +268,43 @@ impl<Db: InboxDatabase> Process<Db> {
             } else if is_delivered && !found.has_leases {
                 return found.next_due;
             }
-            assert!(
-                time_limit.has_time_left(),
-                "the inbox is still busy after {TIME_LIMIT:?}: {health:?}"
-            );
+            if self.fault.has_open_loan() {
+                let (task, limit) = probe.get_or_insert_with(new_probe);
+                if task.is_finished() {
+                    probe = None;
+                } else if !limit.has_time_left() {
+                    self.abandon(&format!(
+                        "a handler has blocked its thread for {BLOCKING_LIMIT:?} during a loan, so the loan cannot \
+                         answer its connections\nhelp: call a synchronous driver in `tokio::task::spawn_blocking`"
+                    ));
+                }
+            }
+            if !time_limit.has_time_left() {
+                self.abandon(&format!(
+                    "the inbox is still busy after {TIME_LIMIT:?}: {health:?}"
+                ));
+            }
             tokio::time::sleep(TICK).await;
         }
         None
+    }
+
+    /// Fails the test without waiting for the thread.
+    fn abandon(&self, reason: &str) -> ! {
+        self.thread.is_stuck.store(true, Relaxed);
+        panic!("{reason}")
+    }
+
+    /// Prints and returns a note if a loan had no connection since the last call.
+    ///
+    /// This is not a failure, because a correct handler with a lazy pool may have had nothing to write.
+    pub(super) fn note_unused_loan(&self) -> Option<String> {
+        let note = "nothing connected to the URL of a loan; if its closure writes, make it connect to that URL, and \
+                    await the tasks that it spawns";
+        self.fault.take_unused_loan().then(|| {
+            report(note);
+            note.to_owned()
+        })
     }
 
     /// Advances the clock, stopping to run each message when it becomes due.
