@@ -21,6 +21,9 @@ use crate::socket::PARENT;
 /// How long a connection waits for one that is idle in a transaction.
 pub(crate) const IDLE_LIMIT: Duration = Duration::from_secs(5);
 
+/// How long a connection may stay open after the work has succeeded.
+pub(crate) const LINGER_LIMIT: Duration = Duration::from_secs(5);
+
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
@@ -37,6 +40,11 @@ pub(crate) enum Failure {
          in a transaction; run the statement in that transaction, or call its `commit` or `rollback` first"
     )]
     Deadlock,
+    #[error(
+        "a connection of a lent transaction was still open {LINGER_LIMIT:?} after the closure returned; await the \
+         tasks that use it, and drop it or its pool inside the closure"
+    )]
+    StillOpen,
     #[error("a migration has changed the types or the columns of a cached statement")]
     Stale,
     #[error(
@@ -58,8 +66,8 @@ impl Failure {
             },
             Self::Refused(_) | Self::Stale => "0A000", // feature_not_supported
             // Not deadlock_detected, which applications retry.
-            Self::Deadlock => "55000", // object_not_in_prerequisite_state
-            Self::Ended => "08003",    // connection_does_not_exist
+            Self::Deadlock | Self::StillOpen => "55000", // object_not_in_prerequisite_state
+            Self::Ended => "08003",                      // connection_does_not_exist
         };
         let fields = [
             (b'S', "ERROR"),
@@ -150,7 +158,7 @@ impl Failures {
             Failure::Statement(error) | Failure::Savepoint(error) => Postgres::classify(error),
             Failure::Refused(_) => ErrorClass::Statement,
             // The idle connection may only have been waiting for a slow service.
-            Failure::Deadlock => ErrorClass::Other,
+            Failure::Deadlock | Failure::StillOpen => ErrorClass::Other,
             Failure::Stale => ErrorClass::Schema,
             // The work has abandoned this statement.
             Failure::Ended => return,

@@ -39,10 +39,11 @@ use crate::socket::Listener;
 /// Calls `work` with a database URL whose connections run their statements in `tx`.
 ///
 /// Open a connection or a pool inside `work`, and drop it before `work` returns. The URL is valid for this call only.
+/// If `work` returns `Ok`, this waits until all connections have closed, so a spawned task that holds one can finish.
 /// Statements run one at a time, with the role and the settings of the inbox's pool.
 ///
 /// The connections are served by the task that calls this function, so `work` must not block. Call a synchronous driver
-/// with `spawn_blocking`.
+/// with `spawn_blocking`. Otherwise it waits forever, and not even the handler's timeout ends that.
 ///
 /// The driver's `BEGIN` creates a savepoint. Its `COMMIT` releases that savepoint, and the changes become durable when
 /// the inbox commits. **A transaction that the driver does not commit is rolled back,** as on any connection. While one
@@ -68,6 +69,7 @@ use crate::socket::Listener;
 ///   session's advisory lock, or a temporary table without `ON COMMIT DROP`.
 /// - It asked for a higher isolation level than the handler has.
 /// - A connection waited for five seconds while another was idle in a transaction.
+/// - A connection was still open five seconds after `work` returned.
 /// - The server reported a deadlock or a serialization failure, which only a new transaction can resolve.
 /// - The socket could not be created. This counts as an outage.
 ///
@@ -114,7 +116,7 @@ where
     let (url, loan) = (listener.url(), Loan::new(tx));
     let working = async {
         let result = work(url).await;
-        loan.end();
+        loan.end(result.is_ok());
         Ok(result)
     };
     // Nothing is spawned, so nothing can use the transaction once this future is gone.

@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use inbox_core::__internal::{WatchedLoan, watch_loan};
 use inbox_core::{HandlerError, Tx};
 use pgwire::messages::response::TransactionStatus;
 use sqlx::{Connection as _, Postgres, SqlStr};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::command::Modes;
 use crate::connection::{Connection, Forward, Request};
-use crate::failure::{Failure, Failures, IDLE_LIMIT, outage};
+use crate::failure::{Failure, Failures, IDLE_LIMIT, LINGER_LIMIT, outage};
 use crate::forward;
 use crate::prepare::Prepared;
 use crate::savepoint::{roll_back, set_modes};
@@ -39,24 +40,35 @@ pub(crate) struct Loan<'t> {
     failures: Mutex<Failures>,
     /// The statements that the driver has prepared, but not run.
     unused: Mutex<Vec<SqlStr>>,
+    /// The work has returned `Ok`, but a task that it has spawned may still be writing.
+    succeeded: CancellationToken,
+    /// No more statements start. One that is running is finished, so that its error cannot reach a later one.
     ended: CancellationToken,
+    /// Set only in the test kit.
+    watched: Option<WatchedLoan>,
 }
 
 impl<'t> Loan<'t> {
     pub(crate) fn new(tx: &'t mut Tx<Postgres>) -> Self {
         Self {
             server_version: tx.server_version_num().unwrap_or_default(),
+            watched: watch_loan(tx),
             tx: tokio::sync::Mutex::new(tx),
             idle_since: Mutex::default(),
             failures: Mutex::default(),
             unused: Mutex::default(),
+            succeeded: CancellationToken::new(),
             ended: CancellationToken::new(),
         }
     }
 
-    /// Starts no more statements. One that is running is finished, so that its error cannot reach a later one.
-    pub(crate) fn end(&self) {
-        self.ended.cancel();
+    /// Ends the loan when its connections have closed, or immediately if it has failed.
+    pub(crate) fn end(&self, is_work_ok: bool) {
+        if is_work_ok && lock(&self.failures).fatal().is_none() {
+            self.succeeded.cancel();
+        } else {
+            self.ended.cancel();
+        }
     }
 
     /// Returns the loan's own failure, which the work may have ignored.
@@ -87,10 +99,20 @@ impl<'t> Loan<'t> {
         Box::pin(async move {
             let mut connections = FuturesUnordered::new();
             let (mut ended, mut reconnects) = (pin!(self.ended.cancelled()), 0);
+            let mut overdue = pin!(async {
+                self.succeeded.cancelled().await;
+                sleep(LINGER_LIMIT).await;
+            });
+            let mut has_connected = false;
             loop {
+                let are_all_closed = connections.is_empty();
                 tokio::select! {
                     biased;
                     () = &mut ended => break,
+                    () = &mut overdue, if !are_all_closed => {
+                        lock(&self.failures).record(&Failure::StillOpen);
+                        self.ended.cancel();
+                    }
                     Some(()) = connections.next() => {
                         if let Some(error) = lock(&self.failures).fatal() {
                             reconnects += 1;
@@ -102,6 +124,13 @@ impl<'t> Loan<'t> {
                     wire = listener.accept() => {
                         let conn = Connection::new(wire.map_err(outage)?, self.server_version);
                         connections.push(self.serve_one(conn));
+                        has_connected = true;
+                    }
+                    () = self.succeeded.cancelled(), if are_all_closed => {
+                        if !has_connected && let Some(watched) = &self.watched {
+                            watched.record_unused();
+                        }
+                        break;
                     }
                 }
             }

@@ -81,3 +81,25 @@ async fn a_setting_that_outlives_its_connection_is_found() {
         "{panic}"
     );
 }
+
+#[tokio::test]
+async fn a_loan_without_a_connection_is_noted() {
+    let work = Work::new(|tx, message| {
+        Box::pin(async move {
+            lend(tx, async |url| Ok(PgPool::connect_lazy(&url)?)).await?;
+            // Clearing the cache after this large statement must not add a note about a borrowed connection.
+            let large = sqlx::AssertSqlSafe(format!("SELECT '{}'", "x".repeat(17_000)));
+            lend(tx, async |url| {
+                let mut conn = connect(&url).await?;
+                sqlx::query(large).execute(&mut conn).await?;
+                write(&mut conn, &message.id).await
+            })
+            .await
+        })
+    });
+    let notes = check(&Postgres::fresh(10).await, work).await.unwrap();
+    assert!(
+        matches!(&notes[..], [note] if note.contains("nothing connected")),
+        "{notes:?}"
+    );
+}

@@ -199,7 +199,8 @@ async fn a_pool_that_outlives_its_loan_reaches_no_transaction() {
     let work = Work::new(move |tx, message| {
         let kept = Arc::clone(&kept);
         Box::pin(async move {
-            let (url, mut open) = lend(tx, async |url| {
+            let mut escaped = None;
+            let loan = lend(tx, async |url| {
                 assert_eq!(folder(&url).metadata()?.permissions().mode() & 0o777, 0o700);
                 let pool = PgPool::connect(&url).await?;
                 write(&pool, &message.id).await?;
@@ -209,9 +210,12 @@ async fn a_pool_that_outlives_its_loan_reaches_no_transaction() {
                 }
                 let mut open = pool.begin().await?;
                 write(&mut *open, "committed too late").await?;
-                Ok((url, open))
-            })
-            .await?;
+                escaped = Some((url, open));
+                // After an error, the loan does not wait for its connections.
+                Err::<(), _>("out of stock".into())
+            });
+            assert_eq!(loan.await.unwrap_err().to_string(), "out of stock");
+            let (url, mut open) = escaped.unwrap();
             assert!(!folder(&url).exists());
             assert!(write(&mut *open, "written too late").await.is_err());
             assert!(open.commit().await.is_err());
