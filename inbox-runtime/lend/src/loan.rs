@@ -4,12 +4,13 @@
 //! because its rollback would also undo their statements.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use inbox_core::__internal::{WatchedLoan, watch_loan};
+use inbox_core::__internal::{WatchedLoan, unwatched, watch_loan};
 use inbox_core::{HandlerError, Tx};
 use pgwire::messages::response::TransactionStatus;
 use sqlx::{Connection as _, Postgres, SqlStr};
@@ -32,6 +33,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// would reconnect until the handler's timeout.
 const MAX_RECONNECTS: u32 = 5;
 
+/// The size of the longest text that stays in the statement cache after its loan. Diesel's batch inserts have another
+/// text for each number of rows, and the plans of a hundred such texts can take 170 MB in each server process.
+const MAX_CACHED_BYTES: usize = 16 << 10;
+
 pub(crate) struct Loan<'t> {
     tx: tokio::sync::Mutex<&'t mut Tx<Postgres>>,
     server_version: u32,
@@ -40,6 +45,7 @@ pub(crate) struct Loan<'t> {
     failures: Mutex<Failures>,
     /// The statements that the driver has prepared, but not run.
     unused: Mutex<Vec<SqlStr>>,
+    has_large_statement: AtomicBool,
     /// The work has returned `Ok`, but a task that it has spawned may still be writing.
     succeeded: CancellationToken,
     /// No more statements start. One that is running is finished, so that its error cannot reach a later one.
@@ -57,6 +63,7 @@ impl<'t> Loan<'t> {
             idle_since: Mutex::default(),
             failures: Mutex::default(),
             unused: Mutex::default(),
+            has_large_statement: AtomicBool::new(false),
             succeeded: CancellationToken::new(),
             ended: CancellationToken::new(),
         }
@@ -87,7 +94,7 @@ impl<'t> Loan<'t> {
             }
             // The driver may have failed on a stale description, such as that of a type that was dropped.
             if !lock(&self.unused).is_empty() {
-                let _ = self.tx.lock().await.clear_cached_statements().await;
+                self.clear_cache().await;
             }
             error
         })
@@ -136,8 +143,18 @@ impl<'t> Loan<'t> {
             }
             drop(listener);
             while connections.next().await.is_some() {}
+            if self.has_large_statement.load(Relaxed) {
+                self.clear_cache().await;
+            }
             Ok(())
         })
+    }
+
+    async fn clear_cache(&self) {
+        // If the connection is lost, the next statement reports that.
+        let _ = unwatched(*self.tx.lock().await)
+            .clear_cached_statements()
+            .await;
     }
 
     async fn serve_one(&self, mut conn: Connection) {
@@ -300,6 +317,8 @@ impl<'t> Loan<'t> {
     ) -> Result<(), Failure> {
         match request {
             Forward::Prepare(parse) => {
+                self.has_large_statement
+                    .fetch_or(parse.query.len() > MAX_CACHED_BYTES, Relaxed);
                 let prepared = Prepared::new(tx, parse.query, &parse.type_oids).await?;
                 lock(&self.unused).push(prepared.sql().clone());
                 conn.prepared(parse.name, prepared);
