@@ -15,7 +15,8 @@ use pgwire::messages::response::{
 };
 use pgwire::messages::startup::{Authentication, ParameterStatus, Startup};
 
-use crate::command::{Command, Modes, commands, lasting_setting};
+use crate::command::{Command, Modes, SET_UTC, commands, lasting_setting};
+use crate::defaults::DriverSettings;
 use crate::failure::Failure;
 use crate::forward::{self, Values};
 use crate::prepare::{Prepared, oid};
@@ -55,6 +56,7 @@ pub(crate) struct Connection {
     pub(crate) wire: Wire,
     /// The state of the driver's own transaction.
     pub(crate) status: TransactionStatus,
+    pub(crate) settings: DriverSettings,
     server_version: u32,
     /// A startup parameter that the loan cannot honor.
     refused_parameter: Option<String>,
@@ -73,6 +75,7 @@ impl Connection {
         Self {
             wire,
             status: TransactionStatus::Idle,
+            settings: DriverSettings::default(),
             server_version,
             refused_parameter: None,
             statements: HashMap::new(),
@@ -138,6 +141,10 @@ impl Connection {
     }
 
     fn start(&mut self, startup: Startup) {
+        self.settings = DriverSettings {
+            sets_utc: startup.parameters.contains_key("TimeZone"),
+            sets_date_style: startup.parameters.contains_key("DateStyle"),
+        };
         let mut parameters = startup.parameters.into_iter();
         let refused = parameters.find(|(name, value)| !is_harmless(name, value));
         self.refused_parameter = refused.map(|(name, _)| name);
@@ -243,6 +250,7 @@ impl Connection {
                 return Err(Failure::Refused(lasting_setting(&sql)));
             }
             Command::Setup(_) | Command::Reset => {
+                self.settings.sets_utc |= matches!(&command, Command::Setup(sql) if sql == SET_UTC);
                 self.complete("SET");
                 return Ok(None);
             }

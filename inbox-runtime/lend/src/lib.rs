@@ -13,6 +13,7 @@
 // - `connection` keeps the protocol's state, and answers whatever does not need the transaction.
 // - `command` recognizes the few statements that must not reach the server as they are.
 // - `loan` lets the connections take turns, and runs their transactions in a `savepoint`.
+// - `defaults` warns once if a direct connection would have other settings.
 // - `prepare` and `forward` run a statement through the handler's `Tx`, and pass its rows on.
 // - `failure` reports errors to the driver, and chooses the one that `lend` returns.
 
@@ -23,6 +24,7 @@ compile_error!(
 
 mod command;
 mod connection;
+mod defaults;
 mod failure;
 mod forward;
 mod loan;
@@ -40,7 +42,8 @@ use crate::socket::Listener;
 ///
 /// Open a connection or a pool inside `work`, and drop it before `work` returns. The URL is valid for this call only.
 /// If `work` returns `Ok`, this waits until all connections have closed, so a spawned task that holds one can finish.
-/// Statements run one at a time, with the role and the settings of the inbox's pool.
+/// Statements run one at a time, with the role and the settings of the inbox's pool, so normally in UTC. The first
+/// loan of a process logs a warning if the driver would have had another time zone, date style or isolation level.
 ///
 /// The connections are served by the task that calls this function, so `work` must not block. Call a synchronous driver
 /// with `spawn_blocking`. Otherwise it waits forever, and not even the handler's timeout ends that.

@@ -315,6 +315,8 @@ impl<'t> Loan<'t> {
         conn: &mut Connection,
         request: Forward,
     ) -> Result<(), Failure> {
+        // Only now has the driver finished its setup, and connecting still needs no round trip.
+        conn.settings.check_once(unwatched(tx)).await;
         match request {
             Forward::Prepare(parse) => {
                 self.has_large_statement
