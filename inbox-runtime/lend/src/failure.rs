@@ -16,7 +16,7 @@ use pgwire::messages::response::ErrorResponse;
 use sqlx::Postgres;
 use sqlx::postgres::{PgDatabaseError, PgErrorPosition, PgSeverity};
 
-use crate::socket::PARENT;
+use crate::socket::PARENTS;
 
 /// How long a connection waits for one that is idle in a transaction.
 pub(crate) const IDLE_LIMIT: Duration = Duration::from_secs(5);
@@ -238,9 +238,9 @@ impl Failures {
 /// Describes a failure of the socket, for which no message is to blame.
 pub(crate) fn outage(error: io::Error) -> HandlerError {
     let text = format!(
-        "cannot lend the transaction through a socket in {}; check the limit on open files, and that TMPDIR names a \
-         writable folder with a short path",
-        PARENT.display()
+        "cannot lend the transaction through a socket in any of {:?}; check the limit on open files, or set TMPDIR to \
+         a writable folder with a short path",
+        *PARENTS
     );
     let class = ErrorClass::Outage;
     Cause { class, text }.into_error(Some(error.into()))

@@ -56,8 +56,8 @@ use crate::socket::Listener;
 ///
 /// The driver gets no notices, and no sizes or modifiers of types. Its requests to cancel a statement are ignored.
 ///
-/// The URL leads to a Unix socket in a new folder, which only this user can enter. The folder is in `TMPDIR` if that
-/// is set, and otherwise in `/dev/shm` or `/tmp`. It is removed when the loan ends, unless the process is killed.
+/// The URL leads to a Unix socket in a new folder, which only this user can enter. The folder is in the first of
+/// `TMPDIR`, `/dev/shm` and `/tmp` that works. It is removed when the loan ends, unless the process is killed.
 ///
 /// # Errors
 ///

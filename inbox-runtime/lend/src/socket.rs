@@ -24,13 +24,14 @@ const SOCKET: &str = ".s.PGSQL.5432";
 /// The rows of a large result are sent in parts of this size.
 const FLUSH_BYTES: usize = 64 << 10;
 
-/// The folder in which each loan creates its own.
+/// The folders in which a loan tries to create its own, in this order.
 ///
 /// Linux keeps `/dev/shm` in memory. On a disk, the folder blocks the thread for long enough to cost a quarter of the
 /// throughput.
-pub(crate) static PARENT: LazyLock<PathBuf> = LazyLock::new(|| match Path::new("/dev/shm") {
-    memory if std::env::var_os("TMPDIR").is_none() && memory.is_dir() => memory.into(),
-    _ => std::env::temp_dir(),
+pub(crate) static PARENTS: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+    let chosen = std::env::var_os("TMPDIR").filter(|path| !path.is_empty());
+    let usual = ["/dev/shm", "/tmp"].map(PathBuf::from);
+    chosen.map(PathBuf::from).into_iter().chain(usual).collect()
 });
 
 pub(crate) struct Listener {
@@ -39,8 +40,17 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
+    /// Uses the first folder that works. One may be read-only, or too long for the 108 bytes of a socket's path.
     pub(crate) fn bind() -> io::Result<Self> {
-        let folder = Folder::create()?;
+        let mut bound = Err(io::ErrorKind::NotFound.into());
+        for parent in PARENTS.iter() {
+            bound = bound.or_else(|_| Self::bind_in(parent));
+        }
+        bound
+    }
+
+    fn bind_in(parent: &Path) -> io::Result<Self> {
+        let folder = Folder::create(parent)?;
         let socket = UnixListener::bind(folder.0.join(SOCKET))?;
         Ok(Self { socket, folder })
     }
@@ -68,10 +78,10 @@ impl Listener {
 struct Folder(PathBuf);
 
 impl Folder {
-    fn create() -> io::Result<Self> {
+    fn create(parent: &Path) -> io::Result<Self> {
         // A pool that outlives its loan reconnects, and must not find another message's transaction at its URL.
         let name = format!("inbox-{}", Uuid::now_v7().simple());
-        let path = std::path::absolute(PARENT.join(name))?;
+        let path = std::path::absolute(parent.join(name))?;
         DirBuilder::new().mode(0o700).create(&path)?;
         Ok(Self(path))
     }

@@ -1,5 +1,7 @@
 //! A failure behind another driver's error has the same consequences as with sqlx.
 
+use std::fs::File;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -12,7 +14,7 @@ use inbox_runtime::{HandlerError, Tx};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor as _, PgPool, Postgres};
 
-use crate::support::{Work, assert_dead_letters, connect, foreign, run, write};
+use crate::support::{Result, Work, assert_dead_letters, connect, foreign, run, write};
 
 const CONFLICT: &str = "DO $$ BEGIN RAISE 'try again' USING ERRCODE = 'lock_not_available'; END $$";
 const VIOLATION: &str = "INSERT INTO accounts VALUES ('acc-1', 0)";
@@ -142,26 +144,35 @@ async fn rejections_and_classifiers_apply_to_an_error_with_a_cause() {
 }
 
 #[tokio::test]
-async fn a_socket_that_cannot_be_created_is_an_outage() {
-    const MISSING: &str = "/missing/folder";
-    // A test cannot change its own environment safely.
-    if std::env::temp_dir().as_os_str() != MISSING {
-        let mut this_test = Command::new(std::env::current_exe().unwrap());
-        let output = this_test
-            .arg("a_socket_that_cannot_be_created")
-            .env("TMPDIR", MISSING)
-            .output()
-            .unwrap();
-        let output = String::from_utf8_lossy(&output.stdout);
-        return assert!(output.contains("1 passed"), "{output}");
+async fn the_socket_falls_back_to_another_folder_and_is_an_outage_without_any() -> Result {
+    // A test cannot change its own environment or limits safely.
+    if std::env::var_os("SOCKET_TEST_CHILD").is_none() {
+        let long = std::env::temp_dir().join(format!("{:x<100}", std::process::id()));
+        std::fs::create_dir(&long)?;
+        for folder in [&long, Path::new("/missing/folder")] {
+            let output = Command::new("sh")
+                .args(["-c", r#"ulimit -n 64 && exec "$0" the_socket_falls_back"#])
+                .arg(std::env::current_exe()?)
+                .env("SOCKET_TEST_CHILD", "1")
+                .env("TMPDIR", folder)
+                .output()?;
+            let output = String::from_utf8_lossy(&output.stdout);
+            assert!(output.contains("1 passed"), "{output}");
+        }
+        // This fails if an attempt has left anything behind.
+        return Ok(std::fs::remove_dir(long)?);
     }
-    let pool = PgPool::connect(&environment("POSTGRES_URL")).await.unwrap();
-    let error = lend(&mut Tx::for_test(&pool).await.unwrap(), async |_| Ok(()))
-        .await
-        .unwrap_err();
+    let mut tx = Tx::for_test(&PgPool::connect(&environment("POSTGRES_URL")).await?).await?;
+    lend(&mut tx, async |url| {
+        run(&mut connect(&url).await?, "SELECT 1").await
+    })
+    .await?;
+
+    let _all_files = Vec::from_iter(std::iter::from_fn(|| File::open("/dev/null").ok()));
+    let error = lend(&mut tx, async |_| Ok(())).await.unwrap_err();
     assert_eq!(class(&error), Some(ErrorClass::Outage));
-    assert!(
-        error.to_string().contains(MISSING) && error.to_string().contains("TMPDIR"),
-        "{error}"
-    );
+    for expected in [&*environment("TMPDIR"), "/dev/shm", "limit on open files"] {
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+    Ok(())
 }
