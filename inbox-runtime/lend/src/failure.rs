@@ -131,6 +131,8 @@ pub(crate) struct Failures {
     has_recovered: bool,
     /// Whether a statement has failed outside the driver's transactions, so that no other can succeed.
     pub(crate) is_aborted: bool,
+    /// Whether the work has tried another statement after that.
+    has_ignored_abort: bool,
 }
 
 #[derive(Clone)]
@@ -140,6 +142,13 @@ pub(crate) struct Cause {
 }
 
 impl Cause {
+    /// Adds the remedy for code that has caught this error outside its transactions, as it could with autocommit.
+    fn ignored(mut self) -> Self {
+        self.text += "; this aborted the lent transaction, so return the error, avoid it with ON CONFLICT, or run the \
+                      statement in a transaction of the driver";
+        self
+    }
+
     /// Keeps the delay or rejection of `source`, and its types for the application's classifiers.
     pub(crate) fn into_error(self, source: Option<HandlerError>) -> HandlerError {
         let (Self { class, text }, source) = (self, source.map(|error| error.into_error().into()));
@@ -167,6 +176,7 @@ impl Failures {
             (Failure::Statement(error) | Failure::Savepoint(error), Some(earlier))
                 if sqlstate(error) == Some(IN_FAILED_TRANSACTION) =>
             {
+                self.has_ignored_abort |= self.is_aborted;
                 earlier.clone()
             }
             _ => Cause {
@@ -216,7 +226,8 @@ impl Failures {
     /// Returns the reason why the loan can no longer succeed, if there is one.
     pub(crate) fn fatal(&self) -> Option<HandlerError> {
         let latest = self.latest.clone().filter(|_| self.is_aborted);
-        self.own().or_else(|| Some(latest?.into_error(None)))
+        self.own()
+            .or_else(|| Some(latest?.ignored().into_error(None)))
     }
 
     /// Returns the failure that made the work return `error`, if there is one. Its text includes that error's.
@@ -228,9 +239,14 @@ impl Failures {
             }
             text = format!("{text} (after the database error: {})", cause.text);
         }
-        Some(Cause {
+        let cause = Cause {
             class: cause.class,
             text,
+        };
+        Some(if self.has_ignored_abort {
+            cause.ignored()
+        } else {
+            cause
         })
     }
 }

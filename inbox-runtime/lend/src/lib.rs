@@ -66,6 +66,7 @@ use crate::socket::Listener;
 ///
 /// Even if `work` returns `Ok`, this returns an error in these cases:
 ///
+/// - A statement failed outside the driver's transactions.
 /// - The driver used `COPY`, `LISTEN`, a portal, values in text format, a multirange, two-phase commit or `AND CHAIN`.
 /// - It connected with options, a user or a database of its own.
 /// - It would have changed the session, with `SET` instead of `SET LOCAL`, `set_config(.., false)`, `RESET ALL`, a

@@ -71,22 +71,22 @@ impl<'t> Loan<'t> {
 
     /// Ends the loan when its connections have closed, or immediately if it has failed.
     pub(crate) fn end(&self, is_work_ok: bool) {
-        if is_work_ok && lock(&self.failures).fatal().is_none() {
+        if is_work_ok && self.failure().is_none() {
             self.succeeded.cancel();
         } else {
             self.ended.cancel();
         }
     }
 
-    /// Returns the loan's own failure, which the work may have ignored.
+    /// Returns the reason why the loan cannot succeed, which the work may have ignored.
     pub(crate) fn failure(&self) -> Option<HandlerError> {
-        lock(&self.failures).own()
+        lock(&self.failures).fatal()
     }
 
     /// Adds the cause to the work's error.
     pub(crate) fn explain(&self, error: HandlerError) -> BoxFuture<'_, HandlerError> {
         Box::pin(async move {
-            if let Some(own) = self.failure() {
+            if let Some(own) = lock(&self.failures).own() {
                 return own;
             }
             if let Some(cause) = lock(&self.failures).cause_of(&error) {
@@ -121,7 +121,7 @@ impl<'t> Loan<'t> {
                         self.ended.cancel();
                     }
                     Some(()) = connections.next() => {
-                        if let Some(error) = lock(&self.failures).fatal() {
+                        if let Some(error) = self.failure() {
                             reconnects += 1;
                             if reconnects == MAX_RECONNECTS {
                                 return Err(error);
@@ -217,7 +217,7 @@ impl<'t> Loan<'t> {
             Request::Begin(modes) => {
                 let mut tx = self.wait_for_turn().await?;
                 // This ends a driver's loop of retries.
-                if let Some(failure) = self.failure() {
+                if let Some(failure) = lock(&self.failures).own() {
                     return Err(Failure::refused(format_args!(
                         "a new transaction after this failure: {failure}"
                     )));

@@ -92,7 +92,7 @@ async fn an_ignored_error_fails_the_message_unless_it_was_in_a_transaction() {
             "BEGIN; SELECT 1/0",
         ])
         .await;
-    assert_dead_letters(&sandbox, &["returned Ok although"; 2]).await;
+    assert_dead_letters(&sandbox, &["a transaction of the driver"; 2]).await;
     assert_eq!(sandbox.ledger().await, ["BEGIN; SELECT 1/0"]);
 }
 
