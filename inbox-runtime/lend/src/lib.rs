@@ -61,6 +61,8 @@ use crate::socket::Listener;
 ///
 /// # Errors
 ///
+/// `work` returns `Result<T, HandlerError>`, so end it with `Ok(result?)` to convert a repository's own error.
+///
 /// Returns the error of `work`. If an error from the server caused it, the inbox treats it like that error from sqlx,
 /// so a conflict or an outage costs no attempt. Delays, rejections and your classifiers apply as usual.
 ///
@@ -114,12 +116,12 @@ pub async fn lend<T, Work>(
     work: impl FnOnce(String) -> Work,
 ) -> Result<T, HandlerError>
 where
-    Work: Future<Output = Result<T, HandlerError>>,
+    Work: Future<Output: LoanResult<T>>,
 {
     let listener = Listener::bind().map_err(failure::outage)?;
     let (url, loan) = (listener.url(), Loan::new(tx));
     let working = async {
-        let result = work(url).await;
+        let result = work(url).await.into_result();
         loan.end(result.is_ok());
         Ok(result)
     };
@@ -128,5 +130,25 @@ where
     match result {
         Ok(value) => loan.failure().map_or(Ok(value), Err),
         Err(error) => Err(loan.explain(error).await),
+    }
+}
+
+/// Stands for `Result<T, HandlerError>`, so that any other type gives a helpful compile error.
+// With an implementation for other errors, the compiler could not infer the type of a closure that ends with `Ok(..)`.
+// A closure that ends with diesel's `QueryResult` could not use `?` to connect either.
+#[doc(hidden)]
+#[diagnostic::on_unimplemented(
+    message = "the closure of `lend` must return `Result<_, HandlerError>`, not `{Self}`",
+    label = "end the closure with `Ok(result?)`, as in `Ok(repository::save(&mut conn).await?)`"
+)]
+pub trait LoanResult<T> {
+    /// Returns `self`.
+    fn into_result(self) -> Result<T, HandlerError>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T> LoanResult<T> for Result<T, HandlerError> {
+    fn into_result(self) -> Self {
+        self
     }
 }
