@@ -127,8 +127,9 @@ pub(crate) fn lasting_setting(statement: &str) -> String {
     )
 }
 
-/// Describes a call or a temporary table that belongs to the session, if the statement has one.
+/// Describes a call or a temporary object that belongs to the session, if the statement has one.
 fn lasting_state(sql: &str) -> Option<String> {
+    const TEMP: [&str; 2] = ["temp", "temporary"];
     let is = |word: &str, names: &[&str]| names.iter().any(|name| name.eq_ignore_ascii_case(word));
     // For each open parenthesis, whether it has the arguments of `set_config`.
     let mut calls = Vec::new();
@@ -153,8 +154,29 @@ fn lasting_state(sql: &str) -> Option<String> {
                     return Some("`set_config(.., false)`, which would outlive it; use `set_config(.., true)`".into());
                 }
             }
+            [_, before, temp, kind]
+                if is(temp, &TEMP)
+                    && is(before, &["create", "replace"])
+                    && is(kind, &["view", "sequence"]) =>
+            {
+                return Some(
+                    "a temporary view or sequence, which would outlive it; create a permanent one"
+                        .into(),
+                );
+            }
+            // The driver's COMMIT drops nothing, so its next transaction would silently find the earlier rows.
+            [temp, table, _, not]
+                if has_lasting_table
+                    && is(temp, &TEMP)
+                    && is(table, &["table"])
+                    && is(not, &["not"]) =>
+            {
+                return Some(
+                    "reusing a temporary table; omit IF NOT EXISTS, use ON COMMIT DROP, and drop the table before you \
+                     create it again".into());
+            }
             // `temp` is also a valid name, as in `INSERT INTO temp` and `SELECT 1 INTO temp FROM t`.
-            [first, before, temp, after] if is(temp, &["temp", "temporary"]) => {
+            [first, before, temp, after] if is(temp, &TEMP) => {
                 has_lasting_table |= if is(before, &["into"]) {
                     !is(first, &["insert", "merge"]) && !is(after, &["from", "."])
                 } else {

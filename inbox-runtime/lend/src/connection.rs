@@ -256,6 +256,15 @@ impl Connection {
             }
             Command::Refused(what) => return Err(Failure::Refused(what)),
             Command::Begin(modes) => Request::Begin(modes),
+            // The server would run the rest of the text in an implicit transaction with these options.
+            Command::SetTransaction(_)
+                if self.status == TransactionStatus::Idle
+                    && self.query.as_ref().is_some_and(|rest| !rest.is_empty()) =>
+            {
+                return Err(Failure::refused(
+                    "SET TRANSACTION outside a transaction; send BEGIN first",
+                ));
+            }
             Command::SetTransaction(modes) => Request::SetTransaction(modes),
             Command::Commit => Request::Commit,
             Command::Rollback => Request::Rollback,

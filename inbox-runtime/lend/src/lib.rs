@@ -1,7 +1,8 @@
-//! Lends an inbox handler's transaction to diesel-async, tokio-postgres, SeaORM 1 or another version of sqlx.
+//! Lends an inbox handler's transaction to diesel, diesel-async, postgres, tokio-postgres, SeaORM 1 or an older sqlx.
 //!
 //! [`lend`] gives your code a PostgreSQL URL. The statements of every connection to that URL run in the handler's
-//! transaction, so existing repositories take effect exactly once without a change.
+//! transaction, so existing repositories take effect exactly once. Nothing that they commit is visible or final until
+//! the handler returns.
 //!
 //! The crate needs PostgreSQL and Unix. [The guide] has a complete example, and says what a loan costs.
 //!
@@ -72,7 +73,7 @@ use crate::socket::Listener;
 /// - The driver used `COPY`, `LISTEN`, a portal, values in text format, a multirange, two-phase commit or `AND CHAIN`.
 /// - It connected with options, a user or a database of its own.
 /// - It would have changed the session, with `SET` instead of `SET LOCAL`, `set_config(.., false)`, `RESET ALL`, a
-///   session's advisory lock, or a temporary table without `ON COMMIT DROP`.
+///   session's advisory lock, or a temporary table without `ON COMMIT DROP` or with `IF NOT EXISTS`.
 /// - It asked for a higher isolation level than the handler has.
 /// - A connection waited for five seconds while another was idle in a transaction.
 /// - A connection was still open five seconds after `work` returned.
