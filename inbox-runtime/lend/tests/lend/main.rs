@@ -7,5 +7,6 @@ mod features;
 mod kit;
 mod migrations;
 mod protocol;
+mod session;
 mod support;
 mod transactions;

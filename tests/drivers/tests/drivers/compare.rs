@@ -59,6 +59,22 @@ async fn run(_message: (), tx: &mut Tx<Postgres>, State(scenario): State<Scenari
     lend(tx, |url| scenario(url)).await
 }
 
+/// Starts an inbox whose handler lends its transaction to `scenario`.
+pub async fn lending_inbox<F>(
+    pool: &PgPool,
+    scenario: impl Fn(String) -> F + Send + Sync + 'static,
+) -> TestInbox<'static, Postgres>
+where
+    F: Future<Output = Result> + Send + 'static,
+{
+    let scenario: Scenario = Arc::new(move |url| Box::pin(scenario(url)));
+    TestInbox::start(pool, move |inbox| {
+        let inbox = inbox.source("orders", MemoryBroker::new().queue("orders"));
+        inbox.state(Arc::clone(&scenario)).register(run::handler())
+    })
+    .await
+}
+
 /// Replaces the database with this name, and returns its URL.
 pub async fn new_database(name: &str) -> String {
     let variable = |name| std::env::var(name).expect("run `tests/drivers/run`");
@@ -84,6 +100,8 @@ pub async fn new_database(name: &str) -> String {
 }
 
 /// Asserts that a scenario sees the same and commits the same rows on both connections.
+///
+/// This also shows that its pools close their connections, because the loan would otherwise fail.
 pub async fn compare<F>(name: &str, scenario: fn(String, Seen) -> F)
 where
     F: Future<Output = Result> + Send + 'static,
@@ -101,12 +119,7 @@ where
     let direct = results().await;
 
     let shared = seen.clone();
-    let scenario: Scenario = Arc::new(move |url| Box::pin(scenario(url, shared.clone())));
-    let inbox = TestInbox::start(&pool, move |inbox| {
-        let inbox = inbox.source("orders", MemoryBroker::new().queue("orders"));
-        inbox.state(Arc::clone(&scenario)).register(run::handler())
-    })
-    .await;
+    let inbox = lending_inbox(&pool, move |url| scenario(url, shared.clone())).await;
     // The second loan finds its statements in the inbox's cache.
     for id in ["first", "second"] {
         assert_eq!(

@@ -21,7 +21,7 @@ pub struct MoodType;
 
 #[derive(Debug, diesel::expression::AsExpression, deserialize::FromSqlRow)]
 #[diesel(sql_type = MoodType)]
-struct Mood(String);
+pub struct Mood(pub String);
 
 impl ToSql<MoodType, Pg> for Mood {
     fn to_sql(&self, out: &mut Output<'_, '_, Pg>) -> serialize::Result {
@@ -45,7 +45,7 @@ table! {
     }
 }
 
-type Item = (i64, String, Option<Vec<String>>, Option<Mood>);
+pub type Item = (i64, String, Option<Vec<String>>, Option<Mood>);
 
 #[derive(QueryableByName)]
 struct Number {

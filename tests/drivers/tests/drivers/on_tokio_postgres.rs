@@ -5,13 +5,14 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use inbox_drivers::Result;
 use inbox_lend::lend;
+use inbox_runtime::testing::{TestOutcome, message};
 use inbox_runtime::{BoxError, Tx};
 use sqlx09::PgPool;
 use tokio_postgres::types::private::BytesMut;
 use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type, to_sql_checked};
 use tokio_postgres::{Client, IsolationLevel, NoTls, SimpleQueryMessage};
 
-use crate::compare::{FAILING, MANY_ROWS, Seen, compare, new_database};
+use crate::compare::{FAILING, MANY_ROWS, Seen, compare, lending_inbox, new_database};
 
 /// A value of any type, in this format.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ impl ToSql for Raw {
     to_sql_checked!();
 }
 
-async fn connect(url: &str) -> Result<Client> {
+pub async fn connect(url: &str) -> Result<Client> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
@@ -279,5 +280,44 @@ async fn what_sqlx_cannot_pass_on_fails_the_loan() -> Result {
         });
         assert!(loan.await.unwrap_err().to_string().contains(refused));
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_counter_under_an_advisory_lock_loses_no_update() -> Result {
+    async fn increment(url: String, lock: &str) -> Result {
+        let mut client = connect(&url).await?;
+        let own = client.transaction().await?;
+        // The driver counts the parameters before it runs this, so the refusal must come when it is prepared.
+        own.execute(&format!("SELECT {lock}($1)"), &[&1_i64])
+            .await?;
+        let n: i32 = own.query_one("TABLE counter", &[]).await?.get(0);
+        own.execute("UPDATE counter SET n = $1", &[&(n + 1)])
+            .await?;
+        own.commit().await?;
+        Ok(client
+            .batch_execute("SELECT pg_advisory_unlock_all()")
+            .await?)
+    }
+    let url = new_database("locks").await;
+    let pool = PgPool::connect(&url).await?;
+    sqlx09::raw_sql("CREATE TABLE counter AS SELECT 0 AS n")
+        .execute(&pool)
+        .await?;
+    let counter = || sqlx09::query_scalar::<_, i32>("TABLE counter").fetch_one(&pool);
+    try_join_all((0..8).map(|_| increment(url.clone(), "pg_advisory_lock"))).await?;
+    assert_eq!(counter().await?, 8);
+
+    let refused = lending_inbox(&pool, |url| increment(url, "pg_advisory_lock")).await;
+    let outcome = refused.deliver(message("m", &())).await;
+    assert!(
+        matches!(&outcome, TestOutcome::Failed(text) if text.contains("pg_advisory_xact_lock")),
+        "{outcome:?}"
+    );
+    let fixed = lending_inbox(&pool, |url| increment(url, "pg_advisory_xact_lock")).await;
+    fixed
+        .deliver_all((0..8).map(|n| message(format!("m-{n}"), &())))
+        .await;
+    assert_eq!(counter().await?, 16);
     Ok(())
 }
