@@ -63,9 +63,6 @@ async fn main() -> Result<(), BoxError> {
 }
 
 #[test]
-fn the_guide_shows_this_handler_and_it_charges_once() {
-    let guide = include_str!("../../../inbox-runtime/docs/guide/other-drivers.md");
-    let handler = &guide[guide.find("#[inbox_handler").unwrap()..];
-    assert!(include_str!("main.rs").contains(handler.split("```").next().unwrap()));
+fn an_order_is_charged_once() {
     main().unwrap();
 }

@@ -7,4 +7,5 @@ mod on_diesel;
 mod on_sea_orm;
 mod on_sqlx;
 mod on_tokio_postgres;
+mod recipes;
 mod synchronous;
