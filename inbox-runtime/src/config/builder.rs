@@ -835,7 +835,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Messages that are still at the broker have no age. A consumer is [behind](crate::monitor::AlertKind::Behind)
     /// when its backlog divided by its throughput stays above this time for twelve [report
     /// intervals](Self::report_interval). The count of due messages stops at 100,000, so it is also behind if that many
-    /// are due for this long.
+    /// are due for this long. The alert ends when the backlog is gone, or has been below the threshold for this long.
     ///
     /// Neither alert affects readiness. If a consumer's processes disagree, the lowest threshold applies, except to the
     /// deliveries that another process holds.

@@ -146,6 +146,13 @@ impl Load {
             .then(|| limits.behind_threshold.max(limits.window))
     }
 
+    /// Returns how long an alert outlasts an excess if this load follows it. The last messages of a burst wait longest,
+    /// although little work is left by then, so the alert stays for as long as they were expected to take.
+    fn aftermath(&self) -> Option<Duration> {
+        let limits = self.limits?;
+        (!self.is_normal() || self.is_partial()).then_some(limits.behind_threshold)
+    }
+
     fn is_excessive(&self) -> bool {
         self.tolerance().is_some()
     }
@@ -198,6 +205,12 @@ impl Trend {
         let load = self.load;
         let memory = match (load.is_excessive(), self.is_sustained) {
             (false, false) => Duration::ZERO,
+            (false, true)
+                if let Some(time) = load.aftermath()
+                    && !load.is_partial() =>
+            {
+                time.max(window)
+            }
             // A short dip hides the alert, but does not change when the problem began.
             (false, true) if load.limits.is_some() && !load.is_partial() => window,
             _ => MAX_INTERRUPTION,
@@ -217,8 +230,12 @@ impl Trend {
 
     /// Returns when the consumer fell behind, or `None` if it is not behind.
     pub(crate) fn behind_since(&self) -> Option<SystemTime> {
-        let (since, _) = self.excess?;
-        (self.is_sustained && self.load.is_excessive()).then_some(since)
+        let ((since, latest), (now, _)) = (self.excess?, self.samples.last()?);
+        let lasts = self
+            .load
+            .aftermath()
+            .is_some_and(|time| elapsed(latest, *now) < time);
+        (self.is_sustained && lasts).then_some(since)
     }
 
     /// Returns the figures for the metrics. A sum that lacks a source is unknown, or an autoscaler would act on it.

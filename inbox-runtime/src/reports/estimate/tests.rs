@@ -120,7 +120,7 @@ fn a_burst_after_idleness_is_not_behind() {
 }
 
 #[test]
-fn the_alert_clears_immediately_and_keeps_its_start_through_an_interruption() {
+fn the_alert_clears_with_the_backlog_and_keeps_its_start_through_an_interruption() {
     for (case, other, end, since) in [
         ("a dip", inline(idle(0)), 130, 0),
         ("a recovery", inline(idle(0)), 300, 300),
@@ -132,7 +132,8 @@ fn the_alert_clears_immediately_and_keeps_its_start_through_an_interruption() {
             true => other,
             false => inline(busy(20_000, 2.0)),
         };
-        assert_eq!(after(100, load).0, None, "{case}");
+        let is_unknown = other.limits.is_some() && other.is_partial();
+        assert_eq!(after(100, load).0.is_some(), is_unknown, "{case}");
         assert_eq!(after(end + 60, load).0, Some(since), "{case}");
     }
 }
@@ -161,4 +162,13 @@ fn a_short_window_without_a_finished_message_is_not_a_stall() {
     let limits = LIMITS.map(|it| Limits { window, ..it });
     let load = |_| Load::new(&[busy(30, 0.0)], busy(0, 0.0), limits);
     assert_eq!(after(10, load).0, None);
+}
+
+#[test]
+fn the_alert_lasts_until_the_messages_that_waited_too_long_are_gone() {
+    let burst = |second| inline(busy(620 - second, 1.0));
+    assert!((60..605).all(|end| after(end, burst).0 == Some(0)));
+    assert_eq!(after(615, burst).0, None);
+    let settling = |second: u64| inline(busy(620_u64.saturating_sub(second).max(100), 1.0));
+    assert_eq!(after(630, settling).0, None);
 }
