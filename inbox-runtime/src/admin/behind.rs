@@ -20,7 +20,7 @@ pub(super) fn explain_behind(
     let sources = consumer.sources.iter().map(|(key, it)| (Some(key), *it));
     let (source, backlog) = sources
         .chain([(None, consumer.in_database())])
-        .max_by_key(|(_, it)| it.wait())?;
+        .max_by_key(|(_, it)| (it.is_undelivered(), it.wait()))?;
     let count = number(backlog.count?);
     let place = match source {
         Some(source) => format!("wait in the source `{source}`"),
@@ -29,6 +29,12 @@ pub(super) fn explain_behind(
         }
         None => "are due in the database".to_owned(),
     };
+    if backlog.is_undelivered() {
+        return Some(format!(
+            "{count} messages {place}, but its processes are idle; check whether another client of that queue or \
+             group holds them"
+        ));
+    }
     let work = match backlog.per_second > 0.0 {
         true => format!("{} of work", span(backlog.wait())),
         false => "none finished recently".to_owned(),

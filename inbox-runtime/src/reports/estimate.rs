@@ -16,10 +16,10 @@ use crate::observe::BacklogStats;
 mod tests;
 
 /// A backlog of up to this much work is normal: prefetched messages, or offsets that are not committed yet.
-const NORMAL_WAIT: Duration = Duration::from_secs(10);
+pub(super) const NORMAL_WAIT: Duration = Duration::from_secs(10);
 
 /// The messages per second that are assumed if none finished recently. This keeps one long job from being a backlog.
-const MIN_RATE: f64 = 1.0 / 60.0;
+pub(super) const MIN_RATE: f64 = 1.0 / 60.0;
 
 /// The most that an idle source can count without having work: transaction markers, or retries that wait in memory.
 const MAX_IDLE_COUNT: u64 = 1_000;
@@ -56,9 +56,20 @@ pub(crate) struct Backlog {
     pub(crate) per_second: f64,
     /// Whether the processes are ready for more messages than they receive.
     pub(crate) is_idle: bool,
+    /// Whether a process has held a message for a while. Kafka counts all later records of its partition too.
+    pub(crate) has_old_delivery: bool,
 }
 
 impl Backlog {
+    /// Returns `true` if the broker counts messages that it does not deliver to idle processes, for example because a
+    /// stuck member of the group owns their partition.
+    pub(crate) fn is_undelivered(&self) -> bool {
+        let uncommitted = self.per_second * NORMAL_WAIT.as_secs_f64();
+        self.is_idle
+            && !self.has_old_delivery
+            && self.count.is_some_and(|count| count as f64 > uncommitted)
+    }
+
     /// Returns how long the known messages take at the current rate.
     pub(crate) fn wait(&self) -> Duration {
         match self.count {
@@ -79,6 +90,7 @@ pub(crate) struct Load {
     /// The number of sources without a count.
     unknown: usize,
     is_capped: bool,
+    is_undelivered: bool,
     /// The longest wait. Backlogs drain at the same time, so their waits do not add up.
     wait: Duration,
     /// The dead letters per second. They shrink the backlog, but that is not catching up.
@@ -104,6 +116,7 @@ impl Load {
             unknown: all().filter(|it| it.count.is_none()).count(),
             due: due.count,
             is_capped: due.count >= Some(OutboxSize::MAX_COUNT),
+            is_undelivered: sources.iter().any(Backlog::is_undelivered),
             wait: all().map(wait).max().unwrap_or_default(),
             dead_per_second: 0.0,
             progress_per_second: None,
@@ -141,9 +154,9 @@ impl Load {
         if self.wait > limits.behind_threshold {
             return Some(limits.window);
         }
-        // Any amount of work may be hidden behind a capped count, so only time tells.
-        self.is_capped
-            .then(|| limits.behind_threshold.max(limits.window))
+        // Any amount of work may be hidden behind a capped count, and undelivered messages have no rate, so only time
+        // tells.
+        (self.is_capped || self.is_undelivered).then(|| limits.behind_threshold.max(limits.window))
     }
 
     /// Returns how long an alert outlasts an excess if this load follows it. The last messages of a burst wait longest,

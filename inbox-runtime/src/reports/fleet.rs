@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use indexmap::IndexMap;
 
 use super::documents::{ConsumerReport, HandlerReport, ProcessReport, SourceReport, elapsed};
-use super::estimate::{Backlog, Load};
+use super::estimate::{Backlog, Load, NORMAL_WAIT};
 use crate::db::{StoredBacklog, Timestamped};
 use crate::observe::{AlertKind, Histogram};
 use crate::settings::is_same_queue;
@@ -125,7 +125,7 @@ impl Consumer<'_> {
         Backlog {
             count: Some(self.stored.due),
             per_second: self.sum(|it| it.finished_per_second),
-            is_idle: false,
+            ..Backlog::default()
         }
     }
 
@@ -188,6 +188,7 @@ impl<'r> Queue<'r> {
             },
             per_second: self.running().fold(0.0, |sum, it| sum + it.own.per_second),
             is_idle: self.running().all(Reader::is_idle),
+            has_old_delivery: self.running().any(Reader::has_old_delivery),
         }
     }
 }
@@ -230,6 +231,13 @@ impl<'r> Reader<'r> {
             }
             _ => false,
         }
+    }
+
+    fn has_old_delivery(&self) -> bool {
+        let mut own = self
+            .inline_consumers()
+            .filter_map(|name| self.row.report.consumers.get(name));
+        own.any(|it| it.held.oldest >= NORMAL_WAIT)
     }
 
     fn is_idle(&self) -> bool {

@@ -12,13 +12,14 @@ const UNKNOWN: Backlog = Backlog {
     count: None,
     per_second: 0.0,
     is_idle: false,
+    has_old_delivery: false,
 };
 
 fn busy(count: u64, per_second: f64) -> Backlog {
     Backlog {
         count: Some(count),
         per_second,
-        is_idle: false,
+        ..UNKNOWN
     }
 }
 
@@ -58,7 +59,22 @@ fn a_steady_backlog_is_judged_by_the_time_that_it_takes() {
     for (case, load, expected) in [
         ("empty", inline(idle(0)), healthy),
         ("busy", inline(fast), healthy),
-        ("transaction markers", inline(idle(48)), healthy),
+        (
+            "offsets behind a retry",
+            inline(Backlog {
+                has_old_delivery: true,
+                ..idle(48)
+            }),
+            healthy,
+        ),
+        (
+            "uncommitted offsets",
+            inline(Backlog {
+                per_second: 10.0,
+                ..idle(48)
+            }),
+            healthy,
+        ),
         ("one long job", inline(busy(1, 0.0)), (None, NotCatchingUp)),
         ("slow", inline(slow), behind),
         ("stuck", inline(busy(48, 0.0)), behind),
@@ -79,6 +95,11 @@ fn a_steady_backlog_is_judged_by_the_time_that_it_takes() {
         assert_eq!(after(120, |_| load), expected, "{case}");
     }
     assert_eq!(after(300, |_| stored(fast, busy(cap, 1e3))).0, Some(0));
+    assert_eq!(
+        [295, 300].map(|end| after(end, |_| inline(idle(1))).0),
+        [None, Some(0)],
+        "a stuck partition"
+    );
     assert_eq!(inline(UNKNOWN).backlog(), None);
     assert_eq!(stored(UNKNOWN, fast).backlog(), Some(2_000));
 }
