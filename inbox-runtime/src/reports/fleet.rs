@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use indexmap::IndexMap;
 
 use super::documents::{ConsumerReport, HandlerReport, ProcessReport, SourceReport, elapsed};
-use super::estimate::{Backlog, Load, NORMAL_WAIT};
+use super::estimate::{Backlog, Load, MIN_RATE, NORMAL_WAIT};
 use crate::db::{StoredBacklog, Timestamped};
 use crate::observe::{AlertKind, Histogram};
 use crate::settings::is_same_queue;
@@ -101,10 +101,30 @@ impl Consumer<'_> {
         let leaving: f64 = sources.iter().map(|it| it.per_second).sum();
         let of_others = (leaving - with_unrouted(|it| it.settled_per_second)).max(0.0);
         let succeeding = self.sum(|it| it.finished_per_second - it.dead_per_second);
-        Load::new(&sources, self.in_database(), limits.filter(|_| !is_paused))
-            .with_running(self.stored.running)
-            .with_dead_letters(with_unrouted(|it| it.dead_per_second))
-            .with_progress(succeeding + of_others)
+        // Until the first of several long jobs ends, there is no rate. Each busy worker is making progress, however.
+        let min_rate = self.busy_workers() * MIN_RATE;
+        let floored = |it: Backlog| Backlog {
+            per_second: it.per_second.max(min_rate),
+            ..it
+        };
+        let sources = Vec::from_iter(sources.into_iter().map(floored));
+        Load::new(
+            &sources,
+            floored(self.in_database()),
+            limits.filter(|_| !is_paused),
+        )
+        .with_running(self.stored.running)
+        .with_dead_letters(with_unrouted(|it| it.dead_per_second))
+        .with_progress(succeeding + of_others)
+    }
+
+    /// Returns the mean number of its workers that were busy during the last window.
+    fn busy_workers(&self) -> f64 {
+        let of_process = |(process, own): &(&ProcessReport, &ConsumerReport)| {
+            let busy: f64 = own.handlers.values().map(|it| it.busy.as_secs_f64()).sum();
+            busy / process.limits.window.as_secs_f64().max(1.0)
+        };
+        self.running.iter().map(of_process).sum()
     }
 
     /// Returns the activity of each handler in the last window, the busiest first.

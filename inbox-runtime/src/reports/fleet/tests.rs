@@ -3,6 +3,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::json;
 
 use super::*;
+use crate::reports::estimate::{CatchUp, Trend};
 
 fn at(second: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(second)
@@ -88,8 +89,6 @@ fn a_source_is_idle_only_if_it_could_take_more() {
 
 #[test]
 fn a_queue_that_drains_into_parked_rows_is_not_catching_up() {
-    use crate::reports::estimate::{CatchUp, Trend};
-
     // Of the queue's 100 messages per second, the consumer takes `settled`, and processes `finished`.
     let is_catching_up = |settled, finished| {
         let mut trend = Trend::default();
@@ -112,4 +111,24 @@ fn a_queue_that_drains_into_parked_rows_is_not_catching_up() {
     };
     assert!(is_catching_up(100.0, 100.0) && is_catching_up(1.0, 1.0));
     assert!(!is_catching_up(100.0, 0.0));
+}
+
+#[test]
+fn long_jobs_that_run_side_by_side_are_not_behind_before_the_first_one_ends() {
+    let is_behind = |workers| {
+        let mut trend = Trend::default();
+        for second in [0, 30, 60] {
+            let mut row = report(second, "billing", "orders", "`a` on x:1", 0);
+            row.report.limits.window = Duration::from_mins(1);
+            row.report.limits.behind_threshold = Duration::from_mins(5);
+            row.report.backlogs["orders"].per_second = 0.0;
+            let handlers = &mut row.report.consumers["billing"].handlers;
+            handlers.entry("render".to_owned()).or_default().busy = Duration::from_mins(workers);
+            let load =
+                Fleet::new(&[row], &IndexMap::new(), at(second)).consumers["billing"].load(false);
+            trend.observe(at(second), load);
+        }
+        trend.behind_since().is_some()
+    };
+    assert!(is_behind(1) && !is_behind(10));
 }
