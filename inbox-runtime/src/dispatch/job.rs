@@ -205,7 +205,12 @@ impl<Db: InboxDatabase> Job<Db> {
             return;
         };
         let setback = match cause {
-            Cause::Requeue | Cause::Regroup(_) | Cause::Aborted => return,
+            Cause::Requeue | Cause::Regroup(_) => return,
+            // Without an error in its row, a job that every deploy interrupts would always be in its first run.
+            Cause::Aborted => {
+                self.history.last_error = Some(FailureText::new("a shutdown aborted the handler"));
+                Setback::Failed
+            }
             Cause::InProgressElsewhere => Setback::RunsElsewhere,
             // A message without an id is postponed by its transform's outage, and not by a handler.
             Cause::Failed {

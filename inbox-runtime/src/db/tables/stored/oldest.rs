@@ -145,8 +145,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         .map(|selection| {
             format!(
                 "SELECT * FROM (SELECT id, consumer_name, status, stored_at, not_before, next_attempt_at, \
-                 delayed_since, requested_until, lost_leases, origin, origin_id FROM {table} WHERE {selection} \
-                 LIMIT {SAMPLE}) AS sample"
+                 delayed_since, requested_until, lost_leases, last_error, origin, origin_id FROM {table} \
+                 WHERE {selection} LIMIT {SAMPLE}) AS sample"
             )
         });
         // The replay of a message without an id keeps the time of its first failure in `delayed_since`.
@@ -158,7 +158,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         // Only the lease's holder knows whether that run has begun, and its timeout. It reports the row if it is overdue.
         let may_be_first_run = format!(
             "status = {Processing} AND next_attempt_at > {now} AND lost_leases = 0 \
-             AND (delayed_since IS NULL OR requested_until >= stored_at)"
+             AND ((delayed_since IS NULL AND last_error IS NULL) OR requested_until >= stored_at)"
         );
         format!(
             "WITH sampled AS ({samples}), \

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::script::{Script, Step};
-use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, order};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, order};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{Envelope, HandlerError, MessageId, State, Steps, Tx, inbox_handler};
 use sqlx::{MySql, Postgres};
 
-use super::support::{THRESHOLD, shortened, until, until_explained};
+use super::support::{INTERVAL, THRESHOLD, shortened, until, until_explained};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn it_names_the_tenant_the_handler_and_the_step_that_hangs() {
@@ -121,6 +121,33 @@ async fn a_long_job_is_not_overdue_but_a_message_that_waits_for_its_worker_is() 
         until_explained(&sandbox, &[r#"id "other""#]).await;
         may_finish.store(true, SeqCst);
         sandbox.until_count(3, "ledger").await;
+        running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_job_that_a_deploy_has_aborted_is_no_longer_in_its_first_run() {
+    #[inbox_handler(consumer = "billing", timeout = "1h", mode = "stored")]
+    async fn render(
+        _: OrderPlaced,
+        tx: &mut Tx<Postgres>,
+        id: MessageId,
+        State(script): State<Script>,
+    ) -> Result<(), HandlerError> {
+        script.play(&id, tx).await?;
+        std::future::pending().await
+    }
+    let (sandbox, script) = (Postgres::fresh(8).await, Script::default());
+    sandbox.publish(order("job"));
+    for runs in [1, 2] {
+        let inbox = shortened(sandbox.inbox())
+            .shutdown_timeout(INTERVAL)
+            .state(script.clone());
+        let running = inbox.register(render::handler()).start().await;
+        eventually("the job runs", || async { script.runs("job") == runs }).await;
+        if runs == 2 {
+            until_explained(&sandbox, &["a shutdown aborted the handler"]).await;
+        }
         running.stop().await;
     }
 }
