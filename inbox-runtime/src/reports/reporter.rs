@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use indexmap::IndexMap;
 use tokio_util::sync::CancellationToken;
 
@@ -55,8 +55,13 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     /// The parts of the report that never change.
     report: ProcessReport,
     created_at: Instant,
-    /// The counters at the start of the window, and at each report since.
-    window_start: Snapshot,
+    window: Mutex<Window>,
+}
+
+/// The counters at the start of the time over which rates are averaged, and at each report since.
+#[derive(Default)]
+struct Window {
+    start: Snapshot,
     snapshots: VecDeque<Snapshot>,
 }
 
@@ -93,13 +98,12 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 ..ProcessReport::default()
             },
             created_at: Instant::now(),
-            window_start: Snapshot::default(),
-            snapshots: VecDeque::new(),
+            window: Mutex::default(),
         }
     }
 
-    pub(crate) async fn run(mut self, handlers_ended: CancellationToken) {
-        let cx = &*Arc::clone(&self.cx);
+    pub(crate) async fn run(self, handlers_ended: CancellationToken) {
+        let cx = &*self.cx;
         let mut health = cx.task_health("report");
         let [mut counting, mut measuring] =
             ["counts", "table statistics"].map(|it| Turn::new(cx, it));
@@ -111,7 +115,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             for round in 0_u64.. {
                 tokio::time::sleep_until(next_round).await;
                 let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
-                let mut reported = limited(self.report_running()).await;
+                let mut reported = limited(self.write_report(Some(self.interval))).await;
                 if reported.is_ok() {
                     if measures {
                         let taking = take_turn::<TablesReport, Db>(cx, "", MEASUREMENT_TIMEOUT);
@@ -135,13 +139,15 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 next_round = tokio::time::Instant::now() + self.interval;
             }
         };
-        handlers_ended.run_until_cancelled(reporting).await;
+        handlers_ended
+            .run_until_cancelled(join(reporting, self.watch_pool()))
+            .await;
         shared.clear();
         let _ = timeout(FINAL_REPORT_TIMEOUT, self.report_shutdown()).await;
     }
 
     /// Without this report, a process that dies within its first interval would leave no trace.
-    async fn report_startup(&mut self, handlers_ended: &CancellationToken) {
+    async fn report_startup(&self, handlers_ended: &CancellationToken) {
         let mut writing = pin!(limited(self.write_report(Some(self.interval))));
         match handlers_ended.run_until_cancelled(&mut writing).await {
             Some(Ok(())) => tracing::debug!("reported the startup"),
@@ -152,21 +158,26 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
     }
 
-    /// Writes this process's report. Fails even after that if the pool is exhausted, because the rest of a round would
-    /// wait for the pool, and delay the next report.
-    async fn report_running(&mut self) -> sqlx::Result<()> {
-        let Some(mut conn) = connect_if_exhausted(&self.cx).await? else {
-            return self.write_report(Some(self.interval)).await;
-        };
-        let report = self.take_report(Some(self.interval));
-        ReportRows::<Db>::new(conn.get(), self.cx.session_config.statements())
-            .put(&report.process, &report, ProcessReport::LIFETIME)
-            .await?;
-        conn.finish().await.and(Err(sqlx::Error::PoolTimedOut))
+    /// Keeps reporting while the pool is exhausted. The rounds cannot, because any of their steps may be waiting for it.
+    async fn watch_pool(&self) {
+        loop {
+            tokio::time::sleep(self.interval).await;
+            let reporting = limited(async {
+                let Some(mut conn) = connect_if_exhausted(&self.cx).await? else {
+                    return Ok(());
+                };
+                let report = self.take_report(Some(self.interval));
+                ReportRows::<Db>::new(conn.get(), self.cx.session_config.statements())
+                    .put(&report.process, &report, ProcessReport::LIFETIME)
+                    .await?;
+                conn.finish().await
+            });
+            log::<Db>(&reporting.await, "reporting outside the pool failed");
+        }
     }
 
-    async fn report_shutdown(&mut self) -> sqlx::Result<()> {
-        let is_short_lived = self.snapshots.len() <= 1;
+    async fn report_shutdown(&self) -> sqlx::Result<()> {
+        let is_short_lived = self.window().snapshots.len() <= 1;
         if is_short_lived && self.cx.session_config.has_stalled_commit() {
             return Ok(());
         }
@@ -178,9 +189,8 @@ impl<Db: InboxDatabase> Reporter<Db> {
         Ok(())
     }
 
-    async fn write_report(&mut self, next_in: Option<Duration>) -> sqlx::Result<()> {
-        let cx = Arc::clone(&self.cx);
-        let writing = write_reports(&cx, |mut rows, _| {
+    async fn write_report(&self, next_in: Option<Duration>) -> sqlx::Result<()> {
+        let writing = write_reports(&self.cx, |mut rows, _| {
             let report = self.take_report(next_in);
             Box::pin(async move {
                 rows.put(&report.process, &report, ProcessReport::LIFETIME)
@@ -191,17 +201,27 @@ impl<Db: InboxDatabase> Reporter<Db> {
     }
 
     /// Reads the counters, and moves the window of the rates.
-    fn take_report(&mut self, next_in: Option<Duration>) -> ProcessReport {
+    fn take_report(&self, next_in: Option<Duration>) -> ProcessReport {
         let snapshot = Snapshot::new(&self.cx.monitor, self.created_at.elapsed());
-        let report = self.next_report(&snapshot, next_in);
-        self.snapshots.push_back(snapshot);
-        if self.snapshots.len() >= REPORTS_PER_WINDOW as usize {
-            self.window_start = self.snapshots.pop_front().unwrap_or_default();
+        let mut window = self.window();
+        let report = self.next_report(&snapshot, &window.start, next_in);
+        window.snapshots.push_back(snapshot);
+        if window.snapshots.len() >= REPORTS_PER_WINDOW as usize {
+            window.start = window.snapshots.pop_front().unwrap_or_default();
         }
         report
     }
 
-    fn next_report(&self, snapshot: &Snapshot, next_in: Option<Duration>) -> ProcessReport {
+    fn window(&self) -> MutexGuard<'_, Window> {
+        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn next_report(
+        &self,
+        snapshot: &Snapshot,
+        earlier: &Snapshot,
+        next_in: Option<Duration>,
+    ) -> ProcessReport {
         let (health, report) = (self.cx.monitor.health(), self.report.clone());
         let held = self.cx.monitor.held(report.limits.behind_threshold);
         let sources = health.sources.iter();
@@ -213,8 +233,8 @@ impl<Db: InboxDatabase> Reporter<Db> {
             handlers: self.handlers.iter().map(|it| describe(it)).collect(),
             ignored: self.cx.monitor.ignored(),
             uptime: snapshot.uptime,
-            consumers: snapshot.consumers_since(&self.window_start, held),
-            backlogs: snapshot.sources_since(&self.window_start),
+            consumers: snapshot.consumers_since(earlier, held),
+            backlogs: snapshot.sources_since(earlier),
             next_in,
             sources: sources
                 .map(|(name, condition)| (name.clone(), *condition == Condition::Up))
