@@ -148,7 +148,11 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     /// Without this report, a process that dies within its first interval would leave no trace.
     async fn report_startup(&self, handlers_ended: &CancellationToken) {
-        let mut writing = pin!(limited(self.write_report(Some(self.interval))));
+        let mut writing = pin!(limited(async {
+            self.write_report(Some(self.interval)).await?;
+            // Otherwise its health would be good for an interval, which in a crash loop is most of the time.
+            self.read_reports(false).await
+        }));
         match handlers_ended.run_until_cancelled(&mut writing).await {
             Some(Ok(())) => tracing::debug!("reported the startup"),
             Some(failed) => log::<Db>(&failed, "the report at startup failed"),

@@ -19,6 +19,9 @@ const CRASH_PERIOD: Duration = Duration::from_mins(10);
 /// How long a successor must run to end a crash loop.
 const STABLE_AFTER: Duration = Duration::from_mins(2);
 
+/// How long before a shutdown the successor in a deploy can have started.
+const MAX_OVERLAP: Duration = Duration::from_mins(10);
+
 type Row = Timestamped<ProcessReport>;
 
 /// Returns the reports of each consumer, in the same order. Those of relays without consumers have an empty name.
@@ -82,8 +85,15 @@ pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
 fn unread_sources<'r>(consumer: &str, absent: &'r Row, present: &[&Row]) -> Vec<&'r String> {
     let last = &absent.report;
     // A deploy that removes or replaces a source has a successor that reads the others.
-    let is_replaced =
-        last.next_in.is_none() && present.iter().any(|it| !it.report.sources.is_empty());
+    let is_successor = |it: &Row| {
+        let began = it
+            .written_at
+            .checked_sub(it.report.uptime)
+            .unwrap_or(it.written_at);
+        !it.report.sources.is_empty()
+            && elapsed(began, absent.written_at) < MAX_OVERLAP.min(last.uptime)
+    };
+    let is_replaced = last.next_in.is_none() && present.iter().any(|it| is_successor(it));
     let is_read = |source: &String| {
         present.iter().any(|it| {
             let mut queues = it.report.queues.values();

@@ -79,3 +79,12 @@ fn a_shutdown_differs_from_silence_also_if_only_the_receiving_process_is_gone() 
         assert_eq!(kinds([last, worker.clone()]), [kind]);
     }
 }
+
+#[test]
+fn a_stopped_source_is_missing_unless_a_deploy_has_replaced_it() {
+    for (started, expected) in [(1, &[NotRunning][..]), (1_990, &[])] {
+        let mut other = life((started, NOW));
+        other.report.sources = [("refunds".to_owned(), true)].into();
+        assert_eq!(kinds([stopped(life((0, 2_000))), other]), expected);
+    }
+}
