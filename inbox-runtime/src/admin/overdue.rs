@@ -13,14 +13,19 @@ use crate::wording::{excerpt, span};
 const OLD_SNAPSHOT: Duration = Duration::from_mins(1);
 
 impl<Db: InboxDatabase> Admin<Db> {
+    /// Also names the database sessions that are in the way of the consumers that are overdue or behind.
     pub(super) async fn explain_overdue(
         &self,
         alerts: &mut [Alert],
         facts: &Facts<'_>,
     ) -> Result<(), AdminError> {
+        let obstacles = self.obstacles(alerts, facts).await;
+        let is_locked = obstacles.iter().any(|it| it.holds_lock);
         for alert in alerts.iter_mut().filter(|it| it.kind == AlertKind::Overdue) {
             let explanation = match facts.overdue(consumer_of(alert)) {
-                Some((Overdue::Row(id), ..)) => self.describe_row(id, &facts.running()).await?,
+                Some((Overdue::Row(id), ..)) => {
+                    self.describe_row(id, &facts.running(), is_locked).await?
+                }
                 Some((Overdue::Held(process, held), ..)) => {
                     let message = identify(
                         held.message_id.as_deref(),
@@ -33,6 +38,9 @@ impl<Db: InboxDatabase> Admin<Db> {
             };
             alert.detail += &format!(": {explanation}");
         }
+        for alert in alerts.iter_mut().filter(|it| is_slow(it)) {
+            alert.detail.extend(obstacles.iter().map(describe_obstacle));
+        }
         Ok(())
     }
 
@@ -40,6 +48,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         &self,
         id: i64,
         running: &[&ProcessReport],
+        is_locked: bool,
     ) -> Result<String, AdminError> {
         let reading = self.read_messages(move |rows, _| Box::pin(rows.read_unfinished(id)));
         let Some(message) = reading.await? else {
@@ -64,42 +73,38 @@ impl<Db: InboxDatabase> Admin<Db> {
                 "{identity}; it is the first of its ordering key, but the key has not advanced to it; run \
                  `inbox waiting show {id}`"
             ),
+            // Neither a retry nor a dead letter helps against a lock.
+            (Some(failure), _) if is_locked => {
+                format!("{identity}; last error: {}", excerpt(failure))
+            }
             (Some(failure), _) => format!(
                 "{identity}; last error: {}; run `inbox waiting retry {id}` to try again, or \
                  `inbox waiting dead-letter {id}` to continue without it",
                 excerpt(failure)
             ),
             (None, _) => {
-                format!("{identity}; it has recorded no error; run `inbox waiting show {id}`")
+                format!("{identity}; it has recorded no error")
             }
         })
     }
 
-    /// Names the database sessions that are in the way of the consumers that are overdue or behind.
-    pub(super) async fn name_obstacles(&self, alerts: &mut [Alert], facts: &Facts<'_>) {
-        let slow = Vec::from_iter(
-            alerts
-                .iter_mut()
-                .filter(|it| matches!(it.kind, AlertKind::Overdue | AlertKind::Behind)),
-        );
-        let Some(threshold) = slow.iter().map(|it| facts.threshold(consumer_of(it))).min() else {
-            return;
+    async fn obstacles(&self, alerts: &[Alert], facts: &Facts<'_>) -> Vec<Obstacle> {
+        let thresholds = alerts
+            .iter()
+            .filter(|it| is_slow(it))
+            .map(|it| facts.threshold(consumer_of(it)));
+        let Some(min_age) = thresholds.min().map(|it| it.min(OLD_SNAPSHOT)) else {
+            return Vec::new();
         };
-        let min_age = threshold.min(OLD_SNAPSHOT);
         let reading =
             self.read(move |conn, statements| Box::pin(Db::obstacles(conn, *statements, min_age)));
         // The role may not be allowed to read the server's views. The alerts hold without them.
-        let clauses = String::from_iter(
-            reading
-                .await
-                .unwrap_or_default()
-                .iter()
-                .map(describe_obstacle),
-        );
-        for alert in slow {
-            alert.detail += &clauses;
-        }
+        reading.await.unwrap_or_default()
     }
+}
+
+const fn is_slow(alert: &Alert) -> bool {
+    matches!(alert.kind, AlertKind::Overdue | AlertKind::Behind)
 }
 
 fn consumer_of(alert: &Alert) -> &str {

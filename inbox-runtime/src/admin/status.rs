@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
-use super::{Admin, AdminError, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
+use super::{Admin, AdminError, CatchUp, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
 use crate::db::{InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
 use crate::observe::{Alert, AlertKind, IgnoredMessages};
 use crate::reports::documents::{ProcessReport, TablesReport};
@@ -183,10 +183,25 @@ impl<Db: InboxDatabase> Admin<Db> {
                 .pop()
                 .map(|it| it.written_at),
         };
+        let alerts = self
+            .alerts(facts, node_alert, &activity.behind)
+            .boxed()
+            .await?;
         for (name, consumer) in &mut activity.consumers {
             consumer.oldest = facts.oldest(name);
             if consumer.state == ConsumerState::Running && facts.overdue(name).is_some() {
                 consumer.state = ConsumerState::Overdue;
+            }
+            // Messages that wait for a retry are no backlog, so a consumer can have none because every message fails.
+            let is_stuck = consumer.oldest > Some(Duration::ZERO)
+                && alerts.iter().any(|it| {
+                    matches!(
+                        it.kind,
+                        AlertKind::Overdue | AlertKind::Failing | AlertKind::SchemaMismatch
+                    ) && it.subject.consumer.as_ref() == Some(name)
+                });
+            if is_stuck && consumer.catch_up == CatchUp::CaughtUp {
+                consumer.catch_up = CatchUp::NotCatchingUp;
             }
         }
         let is_reported = |name: &String| {
@@ -196,10 +211,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         };
         let mut status = Status {
             installation: self.installation_of(&running).await?,
-            alerts: self
-                .alerts(facts, node_alert, &activity.behind)
-                .boxed()
-                .await?,
+            alerts,
             unreported_consumers: records
                 .into_iter()
                 .map(|it| it.name)
@@ -238,7 +250,6 @@ impl<Db: InboxDatabase> Admin<Db> {
             alert.detail.extend(explanation.map(|it| format!(": {it}")));
         }
         self.explain_overdue(&mut alerts, facts).boxed().await?;
-        self.name_obstacles(&mut alerts, facts).boxed().await;
         self.explain_dead_letters(&mut alerts, facts.counts)
             .boxed()
             .await?;

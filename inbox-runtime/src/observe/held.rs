@@ -90,8 +90,12 @@ impl Entry {
         }
     }
 
-    fn explain(&self) -> String {
+    fn explain(&self, now: Instant) -> String {
         let state = match (self.retry, &self.error, self.run) {
+            // The other transaction may have ended long ago.
+            (Some((Setback::RunsElsewhere, due_at)), ..) if now > due_at + MAX_RUN => {
+                "it has not started yet"
+            }
             (Some((Setback::RunsElsewhere, _)), ..) => {
                 "another transaction holds its claim, or a lock that it needs"
             }
@@ -346,7 +350,7 @@ impl HeldReport {
         let ids = HashSet::<_>::from_iter(excused().flat_map(|it| &it.id));
         let keys = HashSet::<_>::from_iter(excused().flat_map(|it| it.ordering_key));
         let follows = |it: &Entry| {
-            it.retry.is_none()
+            matches!(it.retry, None | Some((Setback::RunsElsewhere, _)))
                 && (it.id.as_ref().is_some_and(|id| ids.contains(id))
                     || it.ordering_key.is_some_and(|key| keys.contains(&key)))
         };
@@ -369,7 +373,7 @@ impl HeldReport {
                     .and_then(MessageId::tenant)
                     .map(str::to_owned),
                 handler: handler.map(str::to_owned),
-                cause: entry.explain(),
+                cause: entry.explain(now),
             }),
         }
     }

@@ -118,7 +118,11 @@ async fn a_long_job_is_not_overdue_but_a_message_that_waits_for_its_worker_is() 
         )
         .await;
         sandbox.publish(order("other").key("bob"));
-        until_explained(&sandbox, &[r#"id "other""#]).await;
+        let alerts = until_explained(&sandbox, &[r#"id "other""#]).await;
+        assert!(
+            !alerts.contains("snapshot"),
+            "the job is no obstacle: {alerts}"
+        );
         may_finish.store(true, SeqCst);
         sandbox.until_count(3, "ledger").await;
         running.stop().await;
