@@ -39,9 +39,10 @@ const FINISHED: &[&str] = &[
     "{letters}, replayed_at) SELECT {letter erased}, 'erased', {expired}",
     "{letters}, replayed_at) SELECT {letter replayed}, '{}', {recent}",
     "{letters}, discarded_at) SELECT {letter discarded}, 'discarded', {recent}",
-    // These are kept for their dead letters.
+    // These are kept, because their dead letters can be replayed again. If the first purge deleted them, the second
+    // would read their dead index entries on PostgreSQL, which looks like a scan.
     "inbox_steps (message_id, consumer_name, step, leased_by, leased_until, written_at)
-     SELECT 'erased-' || n, 'billing', 'call', '', {expired}, {expired}",
+     SELECT 'replayed-' || n, 'billing', 'call', '', {expired}, {expired}",
 ];
 
 /// Rows that wait, and those that the purge keeps for them.
