@@ -55,7 +55,8 @@ BEGIN
         part record;
     BEGIN
         IF times IS NOT NULL THEN
-            SELECT partitioned_from INTO since FROM {consumers} WHERE consumer_name = consumer;
+            -- The name `consumer` would be ambiguous if the table got such a column.
+            SELECT partitioned_from INTO since FROM {consumers} WHERE consumer_name = $2;
         END IF;
         FOR part IN
             SELECT is_partitioned, string_agg(

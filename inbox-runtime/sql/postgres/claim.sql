@@ -66,10 +66,10 @@ RETURNING message_id;
 -- it makes serializable transactions conflict.
 PREPARE {name} (text[], text, text[], text[], text[], bigint, bigint[]) AS
 WITH claim AS (
-    SELECT id, type, correlation, decode(hash, 'hex') AS hash, to_timestamp(created / 1e6) AS created_at,
-        partitioned_from, processed_retention_secs
+    SELECT claim.id, claim.type, claim.correlation, decode(claim.hash, 'hex') AS hash,
+        to_timestamp(claim.created / 1e6) AS created_at, recorded.partitioned_from, recorded.processed_retention_secs
     FROM unnest($1, $3, $4, $5, $7) AS claim (id, type, correlation, hash, created)
-        LEFT JOIN {consumers} ON consumer_name = $2
+        LEFT JOIN {consumers} AS recorded ON recorded.consumer_name = $2
 ), partitioned AS (
     INSERT INTO {partitioned} (message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce,
         created_at)

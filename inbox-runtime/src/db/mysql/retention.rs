@@ -105,7 +105,7 @@ async fn delete_expired(
             is_needed.into(),
         ));
     }
-    let is_equal = |column| format!("{column} = expired_{column}");
+    let is_equal = |column| format!("{column} = expired.expired_{column}");
     let has_key = Vec::from_iter(key.iter().map(is_equal)).join(" AND ");
     let mut removed = 0;
     for keys in keys.chunks(BATCH_SIZE) {

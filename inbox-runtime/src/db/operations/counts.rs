@@ -337,7 +337,7 @@ fn select_moving<Db: Dialect>(table: &str, consumer: &str) -> String {
          claimed AS ({claimed}), \
          moving AS (SELECT ordering_key AS head_key FROM due WHERE delayed_since IS NULL \
              UNION SELECT ordering_key FROM claimed WHERE {is_ours} AND delayed_since IS NULL), \
-         queued AS (SELECT next_attempt_at FROM moving CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
+         queued AS (SELECT next_attempt_at FROM moving AS head CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
          SELECT count(*) + CASE WHEN count(*) < {MAX_COUNT} \
                  THEN (SELECT count(*) FROM queued WHERE {is_due}) ELSE 0 END AS due_rows, \
              (SELECT count(*) FROM claimed WHERE {is_ours} AND status = {Processing}) AS running_rows FROM due"
@@ -351,7 +351,7 @@ fn select_blocked<Db: Dialect>(tables: &TableNames, consumer: &str) -> String {
         "WITH retrying AS ({retrying}), \
          blocking AS (SELECT head_key FROM retrying UNION ALL SELECT * FROM ( \
              SELECT ordering_key FROM {table} WHERE status = {Stopped}{is_ours} LIMIT {MAX_COUNT}) AS dead), \
-         behind AS (SELECT next_attempt_at FROM blocking CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
+         behind AS (SELECT next_attempt_at FROM blocking AS head CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
          SELECT count(*) AS found, (SELECT count(*) FROM behind) AS blocked_rows FROM retrying",
         retrying = select_retrying(tables, &is_ours, MAX_COUNT),
         followers = followers::<Db>(table, consumer, MAX_COUNT),

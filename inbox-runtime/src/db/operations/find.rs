@@ -291,7 +291,8 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         // A replayed dead letter without a claim key waits in rows without an id.
         let from = &format!(
             "(SELECT letter.message_id, letter.tenant, queued.consumer_name, letter.message_type, queued.id, \
-                 queued.headers, ordering_key, status, claimed_at, next_attempt_at, not_before, last_error \
+                 queued.headers, queued.ordering_key, queued.status, queued.claimed_at, queued.next_attempt_at, \
+                 queued.not_before, queued.last_error \
              FROM {letters} AS letter JOIN {messages} AS queued ON {IS_REPLAY_OF_LETTER}) AS unidentified"
         );
         self.add(Select {

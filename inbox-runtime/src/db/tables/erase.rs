@@ -212,7 +212,7 @@ pub(in crate::db) fn with_local_messages<Db: Dialect>(table: &str, matches: &str
              UNION SELECT id FROM (SELECT id, message_id, {tenant} AS tenant FROM ( \
                  SELECT id, caused_by AS message_id FROM {table} WHERE caused_by IS NOT NULL) AS causes) AS published \
              WHERE TRUE{matches} \
-         ) AS selected ON id = found_id WHERE TRUE",
+         ) AS selected ON id = selected.found_id WHERE TRUE",
         tenant = Db::TENANT_OF_ID,
     )
 }
@@ -226,7 +226,7 @@ fn of_local_messages_too<Db: Dialect>(table: &str, tables: &TableNames, matches:
              SELECT message_id AS owner_id, consumer_name AS owner FROM {table} WHERE TRUE{matches} \
              UNION SELECT message_id, consumer_name FROM {messages} \
              UNION SELECT message_id, consumer_name FROM {letters} \
-         ) AS owners ON message_id = owner_id AND consumer_name = owner WHERE TRUE"
+         ) AS owners ON message_id = owners.owner_id AND consumer_name = owners.owner WHERE TRUE"
     )
 }
 

@@ -28,6 +28,8 @@ mod frozen;
 #[cfg(feature = "servers")]
 mod kit;
 #[cfg(feature = "servers")]
+mod later_versions;
+#[cfg(feature = "servers")]
 mod manifest;
 #[cfg(feature = "servers")]
 mod ordering;

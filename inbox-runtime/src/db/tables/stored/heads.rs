@@ -12,11 +12,11 @@ use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER};
 /// The number of retries to search for heads, which is the cap of every count.
 pub(super) const MAX_RETRIES: u64 = OutboxSize::MAX_COUNT;
 
-/// Returns the expression for when the head `head_message` of `head_consumer` first failed, or NULL if it has not.
+/// Returns the expression for when the message in the outer row `head` first failed, or NULL if it has not.
 fn failed_since(tables: &TableNames) -> String {
     format!(
-        "(SELECT first_failed_at FROM {} AS failed WHERE failed.message_id = head_message \
-         AND failed.consumer_name = head_consumer AND failed.attempts > 0)",
+        "(SELECT failed.first_failed_at FROM {} AS failed WHERE failed.message_id = head.head_message \
+         AND failed.consumer_name = head.head_consumer AND failed.attempts > 0)",
         tables.attempts
     )
 }
@@ -25,7 +25,7 @@ fn failed_since(tables: &TableNames) -> String {
 /// they are retried. It searches `limit` retries that meet the `conditions`, each of which is preceded by ` AND `.
 pub(in crate::db) fn select_retrying(tables: &TableNames, conditions: &str, limit: u64) -> String {
     let table = &tables.messages;
-    // Each ORDER BY selects an index.
+    // Each ORDER BY repeats that of an index. With only a LIMIT, the planner may scan the finished rows instead.
     let [delayed, running] = [
         (
             format!("status = {Pending}"),
@@ -45,11 +45,11 @@ pub(in crate::db) fn select_retrying(tables: &TableNames, conditions: &str, limi
     });
     format!(
         "SELECT * FROM (SELECT id, head_consumer, head_message, head_key, {since} AS since \
-             FROM ({delayed} UNION ALL {running}) AS retried WHERE head_key IS NOT NULL \
+             FROM ({delayed} UNION ALL {running}) AS head WHERE head_key IS NOT NULL \
              AND (SELECT id FROM {followers} AND status >= {Waiting} ORDER BY status, id LIMIT 1) IS NOT NULL \
          ) AS heads WHERE since IS NOT NULL",
         since = failed_since(tables),
-        followers = of_key(table, "head_consumer"),
+        followers = of_key(table, "head.head_consumer"),
     )
 }
 
@@ -78,7 +78,7 @@ pub(super) fn is_blocked<Db: Dialect>(tables: &TableNames) -> String {
     )
 }
 
-/// Returns the SQL that follows `FROM keys CROSS JOIN`, for the rows behind the head of each `head_key`.
+/// Returns the SQL that follows `FROM .. AS head CROSS JOIN`, for the rows behind the head of each `head.head_key`.
 pub(in crate::db) fn followers<Db: Dialect>(table: &str, consumer: &str, limit: u64) -> String {
     let of_key = of_key(table, consumer);
     // With a plain join, or with `=` on the status, PostgreSQL may choose a plan that reads other keys' rows.
@@ -93,6 +93,6 @@ pub(in crate::db) fn followers<Db: Dialect>(table: &str, consumer: &str, limit: 
 
 fn of_key(table: &str, consumer: &str) -> String {
     format!(
-        "{table} WHERE consumer_name = {consumer} AND ordering_key = head_key AND {IS_NOT_OVER}"
+        "{table} WHERE consumer_name = {consumer} AND ordering_key = head.head_key AND {IS_NOT_OVER}"
     )
 }

@@ -120,10 +120,12 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             due_time::<Db>()
         );
         let hint = Db::due_index_hint(self.statements);
-        let first_where = |consumer: &str, condition: &str| {
+        // Callers qualify the outer columns. A bare `retries` would mean the messages table's own column as soon as
+        // somebody added one with that name, and the poll would find nothing.
+        let first_where = |consumer: &str, is_retry: &str, condition: &str| {
             format!(
                 "(SELECT {time} FROM {table} {} WHERE status = {Pending} AND consumer_name = {consumer} \
-                 AND is_retry = retries AND {condition} {} LIMIT 1)",
+                 AND is_retry = {is_retry} AND {condition} {} LIMIT 1)",
                 hint.unwrap_or_default(),
                 hint.map_or("ORDER BY next_attempt_at", |_| ""),
             )
@@ -142,16 +144,21 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             "SELECT lanes.*, CASE WHEN first_at <= polled_at {is_recent} THEN {next} END AS next_at, \
                  {has_stale} AS has_stale, (SELECT 1 FROM {table} WHERE FALSE {for_update}) AS unused \
              FROM ( \
-                 SELECT polled_at, recorded.consumer_name AS lane, retries, standbys, {closed_at} AS closed_at, \
-                     CASE WHEN paused_at IS NULL THEN 0 ELSE 1 END AS is_paused, {first} AS first_at \
+                 SELECT kinds.polled_at, recorded.consumer_name AS lane, kinds.retries, recorded.standbys, \
+                     {closed_at} AS closed_at, \
+                     CASE WHEN recorded.paused_at IS NULL THEN 0 ELSE 1 END AS is_paused, {first} AS first_at \
                  FROM (SELECT {polled_at} AS polled_at, 0 AS retries UNION ALL SELECT {polled_at}, 1) AS kinds \
                  LEFT JOIN {records} AS recorded ON recorded.consumer_name IN ({names}) LIMIT {limit} \
              ) AS lanes",
             is_recent = is_recent.unwrap_or_default(),
-            first = first_where("recorded.consumer_name", &is_candidate),
-            next = first_where("lane", &format!("next_attempt_at > {now}")),
+            first = first_where("recorded.consumer_name", "kinds.retries", &is_candidate),
+            next = first_where(
+                "lanes.lane",
+                "lanes.retries",
+                &format!("next_attempt_at > {now}")
+            ),
             for_update = Db::FOR_UPDATE,
-            closed_at = Db::epoch_microseconds("breaker_closed_at"),
+            closed_at = Db::epoch_microseconds("recorded.breaker_closed_at"),
             polled_at = Db::epoch_microseconds(now),
             limit = 2 * consumers.len().max(1),
         )

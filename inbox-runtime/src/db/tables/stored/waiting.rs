@@ -179,7 +179,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         for (status, order) in [
             (
                 &format!("{heads} AND status = {Pending}"),
-                "first_failed_at",
+                "failed.first_failed_at",
             ),
             (
                 &format!("status = {Pending} AND NOT ({heads})"),
@@ -262,10 +262,14 @@ impl<Db: Dialect> StoredRows<'_, Db> {
 
     /// Returns a SELECT of entries, without WHERE. `columns` must include `id`, `message_id` and `ordering_key`.
     fn select_entries(&self, columns: &str) -> String {
+        // Callers add conditions such as `status = ..`. The subquery lists its columns, so that those stay unambiguous
+        // if the attempts table gets a `status` too.
         format!(
-            "SELECT {columns}, consumer_name, attempts, {due}, \
-             COALESCE(last_error, last_failure) AS last_failure, {state} AS state \
-             FROM {messages} AS waiting LEFT JOIN {attempts} AS failed USING ({KEY_COLUMNS})",
+            "SELECT {columns}, consumer_name, failed.attempts, {due}, \
+             COALESCE(waiting.last_error, failed.last_failure) AS last_failure, {state} AS state \
+             FROM {messages} AS waiting LEFT JOIN ( \
+                 SELECT {KEY_COLUMNS}, attempts, first_failed_at, last_failure FROM {attempts} \
+             ) AS failed USING ({KEY_COLUMNS})",
             due = as_micros::<Db>("next_attempt_at"),
             state = waiting_state::<Db>(Db::table_names(self.statements)),
             messages = self.table,

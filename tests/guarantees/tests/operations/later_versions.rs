@@ -1,0 +1,160 @@
+//! This version works on tables that a later one has changed. It keeps what it does not know, and does not act on it.
+
+use std::sync::LazyLock;
+use std::time::{Duration, UNIX_EPOCH};
+
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, on_each_database_tiered, order,
+};
+use inbox_runtime::admin::{Filter, WaitingState};
+use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
+
+/// New columns with the names that queries use for their own results, or read from another table.
+const NEW_COLUMNS: [(&str, &str); 7] = [
+    (
+        "inbox_messages",
+        "retries lane head_key head_consumer found_id attempts last_failure first_failed_at since",
+    ),
+    (
+        "inbox_attempts",
+        "id status source head_message head_consumer owner owner_id",
+    ),
+    (
+        "inbox_dead_letters",
+        "found_id ordering_key next_attempt_at last_error",
+    ),
+    ("inbox_consumers", "id type hash created retries polled_at"),
+    (
+        "inbox_processed_messages",
+        "id expired_message_id is_needed",
+    ),
+    ("inbox_steps", "owner owner_id"),
+    ("inbox_outbox", "expired_id is_ready"),
+];
+
+/// Gets the published messages. In the sandbox's broker, `deliver` would wait for their acks.
+static ELSEWHERE: LazyLock<MemoryBroker> = LazyLock::new(MemoryBroker::new);
+
+/// Returns an order with an ordering key, from a producer whose clock is half an hour ahead.
+fn keyed(id: &str, key: &str) -> Envelope {
+    static CREATED_AT: LazyLock<u64> =
+        LazyLock::new(|| UNIX_EPOCH.elapsed().unwrap().as_secs() + 1_800);
+    order(id)
+        .key(key)
+        .header("created-at", CREATED_AT.to_string())
+}
+
+async fn purge<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
+    let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+    admin.purge(&all, "ada", drop).await.unwrap();
+}
+
+on_each_database_tiered!(
+    #[inbox_handler(consumer = "billing", mode = "stored", order_by = "key")]
+    async fn stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        if id.as_str() == "failing" {
+            let error = std::io::Error::other("not yet");
+            return Err(HandlerError::retry_after(Duration::from_hours(1), error));
+        }
+        bill!(Db, order, id, tx);
+        tx.publish("charges", &order).await?;
+        Ok(())
+    }
+
+    #[inbox_handler(
+        consumer = "audit",
+        created_at = "header:created-at",
+        messages_per_transaction = 8
+    )]
+    async fn timed(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+
+    fn process(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
+        let inbox = sandbox.inbox_on(sandbox.lazy_pool(10)).fast_polls();
+        inbox.relay(ELSEWHERE.clone())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn two_processes_keep_working_through_the_next_migration() {
+        let sandbox = Db::fresh(4).await;
+        let start = || {
+            process(&sandbox)
+                .register(stored::handler())
+                .register(timed::handler())
+                .start()
+        };
+        let (one, other) = (start().await, start().await);
+        let mut ids = Vec::new();
+        for (table, columns) in NEW_COLUMNS {
+            for column in columns.split(' ') {
+                let id = format!("m-{:02}", ids.len());
+                sandbox
+                    .broker
+                    .publish_copies("orders", keyed(&id, table), 2);
+                ids.push(id);
+                sandbox
+                    .run(&format!("ALTER TABLE {table} ADD COLUMN {column} INTEGER"))
+                    .await;
+            }
+        }
+        sandbox
+            .run("CREATE INDEX inbox_messages_retries ON inbox_messages (retries)")
+            .await;
+        sandbox
+            .run("INSERT INTO _inbox_migrations (version) VALUES (2)")
+            .await;
+        let count = ids.len() as i64;
+        sandbox
+            .until_count(count, "inbox_outbox WHERE status = 'sent'")
+            .await;
+        sandbox.deliver(keyed("failing", "blocked")).await;
+        sandbox.deliver(keyed("behind", "blocked")).await;
+        let delayed =
+            "inbox_messages WHERE message_id = 'failing' AND status = 'pending' AND is_retry = 1";
+        sandbox.until_count(1, delayed).await;
+
+        let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+        let waiting = admin.messages().waiting(&all).await.unwrap();
+        let states = Vec::from_iter(waiting.iter().map(|it| (it.state, it.attempts)));
+        assert_eq!(
+            states,
+            [(WaitingState::Delayed, 1), (WaitingState::Blocked, 0)]
+        );
+        let blocked = admin.messages().blocked(&all).await.unwrap();
+        assert_eq!(blocked.entries.len(), 1);
+        let first = all.message_ids(["m-00"]);
+        assert_eq!(Box::pin(admin.erase(&first, "ada")).await.unwrap(), 2);
+
+        // Nothing but the poll tells the processes that this row is due.
+        sandbox
+            .run("UPDATE inbox_messages SET status = 'pending' WHERE message_id = 'behind'")
+            .await;
+        sandbox.until_count(count + 1, "ledger").await;
+        one.stop().await;
+        other.stop().await;
+        let mut ledger = sandbox.ledger().await;
+        assert_eq!(ledger.pop().unwrap(), "behind");
+        ledger.sort();
+        assert_eq!(ledger, ids);
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
+        assert_eq!(
+            Box::pin(admin.status()).await.unwrap().unfinished.waiting,
+            1
+        );
+
+        let long_ago = Db::in_seconds(-5_000_000);
+        sandbox
+            .run(&format!(
+                "UPDATE inbox_processed_messages SET received_at = {long_ago}"
+            ))
+            .await;
+        purge(&sandbox).await;
+        assert_eq!(sandbox.claims_total().await, 0);
+    }
+);
