@@ -1,5 +1,6 @@
 //! Sends SQL through any of sqlx's drivers, so that shared statements are written once.
 
+use std::fmt;
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
 
@@ -248,7 +249,7 @@ impl<'a, Db: Driver> Query<'a, Db> {
 /// The name or the position of a column in a result.
 ///
 /// Use names, unless the result has only one column, or is read on the path of a delivery.
-pub(in crate::db) trait ColumnIndex {
+pub(in crate::db) trait ColumnIndex: Copy + fmt::Debug {
     fn position(self, row: &impl sqlx::Row) -> sqlx::Result<usize>;
 }
 
@@ -268,7 +269,24 @@ impl ColumnIndex for &str {
     }
 }
 
-/// A result row. NULL reads as empty or zero, except through the `optional_` methods.
+fn unreadable(column: impl ColumnIndex, value: &dyn fmt::Display) -> sqlx::Error {
+    sqlx::Error::ColumnDecode {
+        index: format!("{column:?}"),
+        source: format!(
+            "the inbox does not expect {value} here; if a row was changed by hand, correct it"
+        )
+        .into(),
+    }
+}
+
+fn required<T>(column: impl ColumnIndex, value: Option<T>) -> sqlx::Result<T> {
+    value.ok_or_else(|| unreadable(column, &"NULL"))
+}
+
+/// A result row. Only the `optional_` methods accept NULL, and a number that does not fit its type is an error.
+///
+/// If either were read as zero, a backlog that could not be measured would look empty, and a message with a damaged
+/// count would get all of its attempts again.
 pub(in crate::db) struct Row<Db: Driver>(pub(in crate::db) Db::Row);
 
 impl<Db: Driver> Row<Db> {
@@ -280,7 +298,7 @@ impl<Db: Driver> Row<Db> {
     }
 
     pub(in crate::db) fn bytes(&self, column: impl ColumnIndex) -> sqlx::Result<Vec<u8>> {
-        Ok(self.optional_bytes(column)?.unwrap_or_default())
+        required(column, self.optional_bytes(column)?)
     }
 
     pub(in crate::db) fn optional_text(
@@ -292,7 +310,7 @@ impl<Db: Driver> Row<Db> {
     }
 
     pub(in crate::db) fn text(&self, column: impl ColumnIndex) -> sqlx::Result<String> {
-        Ok(self.optional_text(column)?.unwrap_or_default())
+        required(column, self.optional_text(column)?)
     }
 
     pub(in crate::db) fn optional_integer(
@@ -302,13 +320,34 @@ impl<Db: Driver> Row<Db> {
         Db::column_integer(&self.0, column.position(&self.0)?)
     }
 
-    /// Reads a number. Returns zero if it does not fit into `T`, such as a negative count.
-    pub(in crate::db) fn integer<T: TryFrom<i64> + Default>(
+    /// Like [`optional_integer`](Self::optional_integer), and converts the number to `T`.
+    pub(in crate::db) fn optional_as<T: TryFrom<i64>>(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<T>> {
+        let convert = |number: i64| T::try_from(number).map_err(|_| unreadable(column, &number));
+        self.optional_integer(column)?.map(convert).transpose()
+    }
+
+    pub(in crate::db) fn integer<T: TryFrom<i64>>(
         &self,
         column: impl ColumnIndex,
     ) -> sqlx::Result<T> {
-        let number = self.optional_integer(column)?.unwrap_or_default();
-        Ok(T::try_from(number).unwrap_or_default())
+        required(column, self.optional_as(column)?)
+    }
+
+    /// Reads the microseconds since some time. A time in the future has the age zero: the clock may have been set
+    /// back, and a claim has its message's creation time if the producer's clock is ahead.
+    pub(in crate::db) fn optional_age(
+        &self,
+        column: impl ColumnIndex,
+    ) -> sqlx::Result<Option<Duration>> {
+        let age = self.optional_integer(column)?;
+        Ok(age.map(|age| Duration::from_micros(age.max(0).unsigned_abs())))
+    }
+
+    pub(in crate::db) fn age(&self, column: impl ColumnIndex) -> sqlx::Result<Duration> {
+        required(column, self.optional_age(column)?)
     }
 
     pub(in crate::db) fn flag(&self, column: impl ColumnIndex) -> sqlx::Result<bool> {
@@ -327,15 +366,12 @@ impl<Db: Driver> Row<Db> {
         self.integer(column).map(from_micros)
     }
 
-    /// Reads a number of seconds. A negative one reads as `None`.
+    /// Reads a number of seconds.
     pub(in crate::db) fn optional_seconds(
         &self,
         column: impl ColumnIndex,
     ) -> sqlx::Result<Option<Duration>> {
-        let seconds = self.optional_integer(column)?;
-        Ok(seconds
-            .and_then(|seconds| seconds.try_into().ok())
-            .map(Duration::from_secs))
+        Ok(self.optional_as(column)?.map(Duration::from_secs))
     }
 }
 
@@ -498,5 +534,27 @@ mod tests {
         assert_eq!(query.text, "SELECT ?, ?, ? FROM `a$1`");
         let (id, seven) = (Value::Bytes(Some(b"m")), Value::Integer(Some(7)));
         assert_eq!(query.values, [seven, id, seven]);
+    }
+}
+
+#[cfg(all(test, feature = "sqlite"))]
+mod row_tests {
+    use sqlx::{Connection as _, Sqlite, SqliteConnection};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn null_and_overflow_are_errors_but_a_negative_age_is_zero() {
+        let mut conn = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        let row = one_row::<Sqlite>(&mut conn, "SELECT NULL, -7 AS attempts")
+            .await
+            .unwrap();
+        assert!(row.integer::<i64>(0).is_err() && row.text(0).is_err() && row.bytes(0).is_err());
+        let error = row.integer::<u32>("attempts").unwrap_err().to_string();
+        assert!(
+            error.contains("attempts") && error.contains("-7"),
+            "{error}"
+        );
+        assert_eq!(row.age(1).unwrap(), Duration::ZERO);
     }
 }

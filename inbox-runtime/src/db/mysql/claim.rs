@@ -1,7 +1,6 @@
 //! Claims on MariaDB and MySQL. They use literals instead of parameters, so that they share a round trip with XA START.
 
 use std::slice;
-use std::time::Duration;
 
 use sqlx::MySql;
 
@@ -102,7 +101,7 @@ impl Claiming for MySql {
                 None => ExistingClaim::Absent,
                 Some(row) => ExistingClaim::Claim {
                     payload_hash: row.optional_bytes(0)?,
-                    age: Duration::from_micros(row.integer(1)?),
+                    age: row.age(1)?,
                 },
             });
         }
@@ -118,7 +117,9 @@ impl Claiming for MySql {
         run::<Self>(conn, set_lock_wait(&FIND_WAIT.to_string())).await?;
         let select = key.query::<Self>(statements.sql.committed_nonce.text());
         let row = select.optional(conn).await?;
-        row.map(|row| row.integer(0)).transpose()
+        // A claim that was imported by hand has no nonce, and no transaction has the nonce 0.
+        row.map(|row| Ok(row.optional_integer(0)?.unwrap_or(0)))
+            .transpose()
     }
 }
 

@@ -318,9 +318,12 @@ struct Settings(HashMap<String, String>);
 impl Settings {
     async fn read(conn: &mut MySqlConnection, kind: &str) -> sqlx::Result<Self> {
         let rows = all_rows::<MySql>(conn, format!("SHOW {kind}")).await?;
-        let pairs = rows
-            .iter()
-            .map(|row| Ok((row.text("variable_name")?, row.text("value")?)));
+        let pairs = rows.iter().map(|row| {
+            Ok((
+                row.text("variable_name")?,
+                row.optional_text("value")?.unwrap_or_default(),
+            ))
+        });
         pairs.collect::<sqlx::Result<_>>().map(Self)
     }
 

@@ -123,7 +123,10 @@ impl Sessions for MySql {
             interrupt: Interrupt {
                 pool: pool.clone(),
                 lock,
-                client: (client.text(0)?, client.text(1)?),
+                client: (
+                    client.text(0)?,
+                    client.optional_text(1)?.unwrap_or_default(),
+                ),
                 process_list,
             },
         };

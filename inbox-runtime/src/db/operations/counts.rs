@@ -182,10 +182,10 @@ async fn tally<Db: Dialect>(
 }
 
 /// Returns the minimum of the column `since` in microseconds. A report cannot hold a time before 1970, or an infinite
-/// one.
+/// one, so those are read as 1970.
 fn earliest<Db: Dialect>() -> String {
     format!(
-        "CASE WHEN min(since) BETWEEN '1970-01-02' AND '9999-01-01' THEN {} END",
+        "CASE WHEN min(since) BETWEEN '1970-01-02' AND '9999-01-01' THEN {} ELSE 0 END",
         Db::epoch_microseconds("min(since)")
     )
 }

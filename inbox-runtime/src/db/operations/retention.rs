@@ -110,7 +110,8 @@ pub(crate) async fn read_expiries<Db: Dialect>(
                         Claims | Discarded => claim_margin(&row.text("id_rules")?),
                         _ => Duration::ZERO,
                     },
-                    has_partitions: rows == Claims && row.flag("partitioned_from_micros")?,
+                    has_partitions: rows == Claims
+                        && row.optional_time("partitioned_from_micros")?.is_some(),
                 });
             }
         }

@@ -78,13 +78,16 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
                 .text(tables.plain.schema_name())
                 .text(name);
             let size = size.uncached().one(self.conn).await?;
+            // Without statistics, the estimate is NULL, or -1 on PostgreSQL.
+            let estimate = size.optional_integer("row_count")?.unwrap_or(0);
             let measured = TableSize {
                 name: name.to_owned(),
                 rows: match found.integer(0)? {
-                    MAX_COUNT => MAX_COUNT.max(size.integer("row_count")?),
+                    MAX_COUNT => MAX_COUNT.max(estimate.max(0).unsigned_abs()),
                     counted => counted,
                 },
-                bytes: size.integer("bytes")?,
+                // On Citus, this is a sum over the nodes that report a shard, and NULL if none does.
+                bytes: size.optional_as("bytes")?.unwrap_or(0),
                 retention: None,
                 purge_lag: None,
                 oldest: None,
@@ -178,8 +181,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
         ));
         let select = select.id(expiry.consumer.as_deref()).uncached();
         let row = select.optional(self.conn).await?;
-        row.map(|row| row.integer(0).map(Duration::from_micros))
-            .transpose()
+        row.map(|row| row.age(0)).transpose()
     }
 
     /// Counts an owner's rows that are older than `cutoff` and not needed. Also returns whether it has stopped

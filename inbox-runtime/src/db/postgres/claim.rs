@@ -6,7 +6,6 @@
 
 use std::collections::HashMap;
 use std::fmt::Display;
-use std::time::Duration;
 
 use inbox_core::__internal::Isolation;
 use sqlx::{Postgres, Row as _};
@@ -126,7 +125,9 @@ impl Claiming for Postgres {
         let row = select::<Self>(conn, &statements.tables, key, "claim_nonce").await?;
         run::<Self>(conn, "ROLLBACK").await?;
         backend.state.is_open = false;
-        row.map(|row| row.integer(0)).transpose()
+        // A claim that was imported by hand has no nonce, and no transaction has the nonce 0.
+        row.map(|row| Ok(row.optional_integer(0)?.unwrap_or(0)))
+            .transpose()
     }
 }
 
@@ -391,7 +392,7 @@ pub(super) fn read_existing(
         let hash = str_at(row, 1)?;
         let claim = ExistingClaim::Claim {
             payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)),
-            age: Duration::from_micros(row.integer(2)?),
+            age: row.age(2)?,
         };
         found.insert(str_at(row, 0)?, claim);
     }

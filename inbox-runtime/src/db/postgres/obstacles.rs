@@ -65,12 +65,11 @@ pub(super) async fn find(
     );
     let mut found = Vec::new();
     for row in all_rows::<Postgres>(conn, select).await? {
-        let age = row.optional_integer("age_micros")?;
         found.push(Obstacle {
             holds_lock: row.flag("holds_lock")?,
             process: row.optional_integer("process")?,
             application: row.optional_text("application")?,
-            age: age.map(|it| Duration::from_micros(it.max(0).unsigned_abs())),
+            age: row.optional_age("age_micros")?,
         });
     }
     found.dedup_by_key(|it| it.process);

@@ -118,7 +118,8 @@ impl Partitioning for Postgres {
                 texts(quoted.iter().map(|name| Some(name.as_str())))
             );
             for (table, size) in tables.into_iter().zip(all_rows::<Self>(conn, sizes).await?) {
-                let local = (table.rows, size.integer(0)?);
+                // The size is NULL if a purge has dropped the partition since it was listed.
+                let local = (table.rows, size.optional_as(0)?.unwrap_or(0));
                 let (rows, bytes) = size_of_shards(conn, statements, &table)
                     .await?
                     .unwrap_or(local);
@@ -365,7 +366,8 @@ async fn size_of_shards(
     };
     let select = citus.size_of(&qualified(&statements.tables, &table.name));
     let row = one_row::<Postgres>(conn, select).await?;
-    Ok(Some((row.integer("row_count")?, row.integer("bytes")?)))
+    // The sums are NULL if a purge has dropped the partition since it was listed.
+    Ok(row.optional_as("row_count")?.zip(row.optional_as("bytes")?))
 }
 
 fn compare(record: &ConsumerRow, tables: &[Table]) -> Coverage {

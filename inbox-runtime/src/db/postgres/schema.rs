@@ -81,7 +81,8 @@ impl Catalog for Postgres {
             indexes: Index::read_all(&indexes)?,
             cascades: table.flag("cascades")?,
             denied: table
-                .text("denied")?
+                .optional_text("denied")?
+                .unwrap_or_default()
                 .split_whitespace()
                 .map(From::from)
                 .collect(),

@@ -1,7 +1,6 @@
 //! Claims on SQLite. With a single writer there are no races, so the insert can also return the messages' history.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
@@ -72,7 +71,7 @@ impl Claiming for Sqlite {
         let mut found = HashMap::with_capacity(keys.len());
         for row in select(conn, &statements.sql.existing, keys).await? {
             let payload_hash = row.optional_bytes(1)?;
-            let age = Duration::from_micros(row.integer(2)?);
+            let age = row.age(2)?;
             found.insert(row.text(0)?, ExistingClaim::Claim { payload_hash, age });
         }
         let results = keys
@@ -92,7 +91,9 @@ impl Claiming for Sqlite {
         let row = select(conn, &statements.sql.committed_nonce, &[key])
             .await?
             .pop();
-        row.map(|row| row.integer(0)).transpose()
+        // A claim that was imported by hand has no nonce, and no transaction has the nonce 0.
+        row.map(|row| Ok(row.optional_integer(0)?.unwrap_or(0)))
+            .transpose()
     }
 }
 

@@ -65,7 +65,7 @@ pub(crate) async fn failing_for<Db: Dialect>(
     let attempts = &Db::table_names(statements).attempts;
     let age = age::<Db>("first_failed_at");
     let select = key.query::<Db>(format!("SELECT {age} FROM {attempts} WHERE {BY_KEY}"));
-    Ok(Duration::from_micros(select.one(conn).await?.integer(0)?))
+    select.one(conn).await?.age(0)
 }
 
 /// Returns the text of a message's last counted failure. Its row must exist.

@@ -92,7 +92,11 @@ pub(in crate::db) fn read_history<Db: Driver>(
     let dead = row.flag(2)?.then_some(StoredAs::Dead);
     let parked = row.flag(3)?.then_some(StoredAs::Parked);
     Ok(ClaimOutcome::Won {
-        counted: AttemptCounts::new(row.integer(0)?, row.integer(1)?),
+        // Both are NULL for a message that has never failed.
+        counted: AttemptCounts::new(
+            row.optional_as(0)?.unwrap_or(0),
+            row.optional_as(1)?.unwrap_or(0),
+        ),
         kept: dead.or(parked),
         is_below_watermark: false,
         mark,

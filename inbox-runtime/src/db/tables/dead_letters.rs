@@ -434,7 +434,8 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         attempts: row.integer("attempts")?,
         rerun: row.optional_text("rerun")?,
         recipients: row
-            .text("recipients")?
+            .optional_text("recipients")?
+            .unwrap_or_default()
             .split_whitespace()
             .map(str::to_owned)
             .collect(),

@@ -44,7 +44,7 @@ impl ErasableRow {
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             number: row.integer("id")?,
-            message_id: row.text("message_id")?,
+            message_id: row.optional_text("message_id")?.unwrap_or_default(),
             consumer: row.optional_text("consumer")?,
         })
     }

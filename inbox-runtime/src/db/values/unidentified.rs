@@ -64,8 +64,8 @@ impl Recipients {
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         let split = |names: String| names.split_whitespace().map(str::to_owned).collect();
         Ok(Self {
-            all: split(row.text("recipients")?),
-            declined: split(row.text("declined_by")?),
+            all: split(row.optional_text("recipients")?.unwrap_or_default()),
+            declined: split(row.optional_text("declined_by")?.unwrap_or_default()),
         })
     }
 

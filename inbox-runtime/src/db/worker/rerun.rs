@@ -34,7 +34,7 @@ pub(in crate::db) async fn lock<Db: Claiming>(
         let select = key.query::<Db>(select).uncached();
         match select.optional(backend.tx.conn()).await? {
             None => {}
-            Some(row) if row.text(0)? == name => break,
+            Some(row) if row.optional_text(0)?.as_deref() == Some(name) => break,
             Some(_) => {
                 return Ok(ClaimOutcome::Won {
                     mark: Db::adopt_claim(backend).await?,

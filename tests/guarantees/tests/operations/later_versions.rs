@@ -157,4 +157,24 @@ on_each_database_tiered!(
         purge(&sandbox).await;
         assert_eq!(sandbox.claims_total().await, 0);
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_duplicate_that_was_created_in_the_future_is_acked() {
+        #[inbox_handler(consumer = "billing", created_at = "header:created-at")]
+        async fn charge(
+            order: OrderPlaced,
+            tx: &mut Tx<Db>,
+            id: MessageId,
+        ) -> Result<(), HandlerError> {
+            bill!(Db, order, id, tx);
+            Ok(())
+        }
+
+        let sandbox = Db::fresh(4).await;
+        let running = process(&sandbox).register(charge::handler()).start().await;
+        sandbox.deliver(keyed("m-1", "a")).await;
+        sandbox.deliver(keyed("m-1", "a")).await;
+        running.stop().await;
+        sandbox.assert_stored_once("m-1").await;
+    }
 );

@@ -71,7 +71,8 @@ impl Layout {
             let (table, is_managed) = (row.text("relname")?, row.flag("is_managed")?);
             if !is_managed {
                 forces_two_phase &= row.flag("has_trigger")?;
-            } else if row.flag("is_by_tenant")? && claims.contains(&&*table) {
+            } else if row.optional_integer("is_by_tenant")? == Some(1) && claims.contains(&&*table)
+            {
                 by_tenant.push(table);
             } else {
                 misplaced.push(table);
@@ -87,7 +88,7 @@ impl Layout {
             is_distributed,
             forces_two_phase,
             misplaced,
-            propagates_settings: node.flag("propagates_settings")?,
+            propagates_settings: node.optional_integer("propagates_settings")? == Some(1),
             commits_asynchronously: node.flag("commits_asynchronously")?,
         }))
     }

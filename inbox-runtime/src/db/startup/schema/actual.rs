@@ -59,7 +59,7 @@ impl Column {
             loose_collation: row.optional_text("loose_collation")?,
             is_nullable: row.flag("is_nullable")?,
             default: default.filter(|default| !bare(default).eq_ignore_ascii_case("NULL")),
-            is_serial: row.flag("is_serial")?,
+            is_serial: row.optional_integer("is_serial")? == Some(1),
         })
     }
 

@@ -23,7 +23,7 @@ pub(super) fn envelope<Db: Dialect>(row: &Row<Db>, payload: Vec<u8>) -> sqlx::Re
 pub(super) fn problem<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Option<String>> {
     // Two such ids could read the same, and the receiver would skip the second message.
     for column in ["message_id", "destination", "message_type"] {
-        if String::from_utf8(row.bytes(column)?).is_err() {
+        if String::from_utf8(row.optional_bytes(column)?.unwrap_or_default()).is_err() {
             return Ok(Some(format!("its {column} is not UTF-8")));
         }
     }
@@ -46,6 +46,6 @@ pub(super) fn problem<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Option<String>
 
 /// Returns `true` if the row's key can become a `blocked_key`, which is indexed and searched as text.
 pub(super) fn can_block<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<bool> {
-    let key = String::from_utf8(row.bytes("ordering_key")?);
+    let key = String::from_utf8(row.optional_bytes("ordering_key")?.unwrap_or_default());
     Ok(key.is_ok_and(|key| storable_key(&key) == key))
 }

@@ -113,7 +113,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             first_pending: row.optional_integer("first_pending")?,
             first_due: row.optional_integer("first_due")?.map(Position::at),
             has_resends: row.optional_integer("first_resent")?.is_some(),
-            last_id: row.integer("last_id")?,
+            last_id: row.optional_as("last_id")?.unwrap_or(0),
             horizon: Position::horizon(row.integer("now_micros")?),
         })
     }
@@ -148,9 +148,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
              {resending} AS resending_rows, {resending_age} AS resending_age, {due_age} AS due_age"
         );
         let row = one_row::<Db>(self.conn, select).await?;
-        let mut lag = 0_u64;
+        let mut lag = None;
         for column in ["pending_age", "waiting_age", "resending_age", "due_age"] {
-            lag = lag.max(row.integer(column)?);
+            lag = lag.max(row.optional_age(column)?);
         }
         Ok(OutboxSize {
             pending: row.integer("pending_rows")?,
@@ -158,7 +158,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             waiting: row.integer("waiting_rows")?,
             dead: row.integer("dead_rows")?,
             resending: row.integer("resending_rows")?,
-            lag: Duration::from_micros(lag),
+            lag: lag.unwrap_or_default(),
         })
     }
 }

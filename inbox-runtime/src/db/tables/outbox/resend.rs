@@ -85,7 +85,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     pub(crate) async fn last_id_after_round(&mut self) -> sqlx::Result<i64> {
         self.lock().await?;
         let select = format!("SELECT max(id) FROM {}", self.table);
-        one_row::<Db>(self.conn, select).await?.integer(0)
+        let row = one_row::<Db>(self.conn, select).await?;
+        Ok(row.optional_integer(0)?.unwrap_or(0))
     }
 
     /// Returns the next `limit` ids of sent messages that match the filter, up to `last`.

@@ -119,7 +119,9 @@ impl OutboxMessage {
 
     /// Reads a row of one of the `take_` statements.
     fn read<Db: Dialect>(row: &Row<Db>, kind: OutboxKind) -> sqlx::Result<Self> {
-        let (mut key, payload) = (row.optional_text(2)?, row.bytes(4)?);
+        let mut key = row.optional_text(2)?;
+        // A large payload is NULL here, and `read_large_payloads` adds it.
+        let payload = row.optional_bytes(4)?.unwrap_or_default();
         let envelope = if let Some(document) = row.optional_text(3)? {
             Envelope::from_document(&document, payload).map_err(|error| error.to_string())
         } else if let Some(problem) = plain::problem(row)? {
@@ -141,7 +143,7 @@ impl OutboxMessage {
             kind,
             is_loaded: true,
             attempts: row.integer(5)?,
-            unroutable_for: Duration::from_micros(row.integer(6)?),
+            unroutable_for: row.optional_age(6)?.unwrap_or_default(),
             bytes: row.integer(7)?,
             is_queued: row.optional_bytes(8)?.is_some(),
             is_ready: row.flag(9)?,

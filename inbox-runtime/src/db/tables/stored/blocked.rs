@@ -127,7 +127,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
             has_id(ids.iter().copied()),
         );
         for row in all_rows::<Db>(self.conn, select).await? {
-            failures.insert(row.integer("id")?, row.text("failure")?);
+            failures.insert(
+                row.integer("id")?,
+                row.optional_text("failure")?.unwrap_or_default(),
+            );
         }
         failures.retain(|_, failure| !failure.is_empty());
         Ok(failures)

@@ -115,7 +115,6 @@ impl LeasedMessage {
     /// Reads a row of the `lease` or `select_due` statement.
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
         let (id, payload) = (row.integer(0)?, Bytes::from(row.bytes(3)?));
-        let time = |microseconds: i64| Duration::from_micros(microseconds.max(0).unsigned_abs());
         Ok(Self {
             lease: Lease { row: id, nonce },
             kind: RowKind::read(row)?,
@@ -125,9 +124,9 @@ impl LeasedMessage {
             message_type: row.optional_text(4)?,
             caused_by: row.optional_text(5)?,
             lost_leases: row.integer(6)?,
-            waited: row.optional_integer(7)?.map(time),
-            age: time(row.integer(9)?),
-            position: Position::new(row.integer(8)?, id),
+            waited: row.optional_age(7)?,
+            age: row.age(9)?,
+            position: Position::new(row.optional_as(8)?.unwrap_or(0), id),
         })
     }
 }

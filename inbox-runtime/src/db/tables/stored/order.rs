@@ -145,7 +145,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
         ));
         let mut heads = Vec::new();
         for found in select.uncached().all(self.conn).await? {
-            let (row, ordering_key) = (found.integer(1)?, StoredKey(found.text(2)?));
+            // A leased row that was set to `done` by hand keeps `claimed_at`, even if it has no key.
+            let key = found.optional_text(2)?.unwrap_or_default();
+            let (row, ordering_key) = (found.integer(1)?, StoredKey(key));
             heads.push((found.text(0)?, FinishedHead { row, ordering_key }));
         }
         Ok(heads)

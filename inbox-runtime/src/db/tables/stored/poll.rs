@@ -56,7 +56,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let mut poll = Poll {
             now: from_micros(now),
             horizon: Position::horizon(now),
-            has_stale: first.flag("has_stale")?,
+            has_stale: first.optional_integer("has_stale")? == Some(1),
             first_due: vec![[None; 2]; consumers.len()],
             paused: BTreeSet::new(),
             standbys: RecordedStandbys::new(),
@@ -66,7 +66,10 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let names = consumers.iter().map(|it| it.consumer.as_str());
         let mut lanes = HashMap::<_, _>::from_iter(names.zip(&mut poll.first_due));
         for row in &rows {
-            let consumer = row.text("lane")?;
+            // If no consumer has a record, the rows only carry the time.
+            let Some(consumer) = row.optional_text("lane")? else {
+                continue;
+            };
             let Some(first_due) = lanes.get_mut(&*consumer) else {
                 continue;
             };

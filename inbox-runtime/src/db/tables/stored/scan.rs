@@ -115,7 +115,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .query::<Db>("count(*) AS row_count, max(id) AS last_id", self.table, "")
             .one(self.conn)
             .await?;
-        scan.through = row.integer("last_id")?;
+        scan.through = row.optional_as("last_id")?.unwrap_or(0);
         row.integer("row_count")
     }
 

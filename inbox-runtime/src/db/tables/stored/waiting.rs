@@ -148,7 +148,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
         message_id,
         ordering_key: ordering_key.map(|key| without_tenant(&key, tenant.as_deref())),
         tenant,
-        attempts: row.integer("attempts")?,
+        attempts: row.optional_as("attempts")?.unwrap_or(0),
         next_attempt_at: row.time("next_attempt_at_micros")?,
         failure: row
             .optional_text("last_failure")?
