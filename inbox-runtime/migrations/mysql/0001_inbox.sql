@@ -281,11 +281,13 @@ CREATE TABLE IF NOT EXISTS inbox_namespace (
 INSERT INTO inbox_namespace (id, namespace) VALUES (1, UUID()) ON DUPLICATE KEY UPDATE id = id;
 
 -- One row per migration that was applied. Each migration records itself, so it does not matter which tool runs it.
--- Rows from later versions are ignored.
+-- `min_version` is the oldest version that may use the tables afterward. A release whose last migration is older
+-- refuses to start, because it would misread the rows.
 CREATE TABLE IF NOT EXISTS _inbox_migrations (
-    version    BIGINT NOT NULL PRIMARY KEY,
-    applied_at DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
+    version     BIGINT NOT NULL PRIMARY KEY,
+    min_version BIGINT NOT NULL,
+    applied_at  DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
 ) ENGINE = InnoDB;
 
 -- This must be the last statement.
-INSERT IGNORE INTO _inbox_migrations (version) VALUES (1);
+INSERT IGNORE INTO _inbox_migrations (version, min_version) VALUES (1, 1);

@@ -310,11 +310,13 @@ CREATE TABLE inbox_namespace (
 INSERT INTO inbox_namespace (id, namespace) VALUES (1, gen_random_uuid()::text);
 
 -- One row per migration that was applied. Each migration records itself, so it does not matter which tool runs it.
--- Rows from later versions are ignored.
+-- `min_version` is the oldest version that may use the tables afterward. A release whose last migration is older
+-- refuses to start, because it would misread the rows.
 CREATE TABLE _inbox_migrations (
-    version    bigint PRIMARY KEY,
-    applied_at timestamptz NOT NULL DEFAULT now()
+    version     bigint PRIMARY KEY,
+    min_version bigint NOT NULL,
+    applied_at  timestamptz NOT NULL DEFAULT now()
 );
 
 -- This must be the last statement.
-INSERT INTO _inbox_migrations (version) VALUES (1);
+INSERT INTO _inbox_migrations (version, min_version) VALUES (1, 1);

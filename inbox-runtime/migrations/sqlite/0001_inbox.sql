@@ -286,11 +286,13 @@ CREATE TABLE inbox_namespace (
 INSERT INTO inbox_namespace (id, namespace) VALUES (1, lower(hex(randomblob(16))));
 
 -- One row per migration that was applied. Each migration records itself, so it does not matter which tool runs it.
--- Rows from later versions are ignored.
+-- `min_version` is the oldest version that may use the tables afterward. A release whose last migration is older
+-- refuses to start, because it would misread the rows.
 CREATE TABLE _inbox_migrations (
-    version    INTEGER PRIMARY KEY,
-    applied_at TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))
+    version     INTEGER PRIMARY KEY,
+    min_version INTEGER NOT NULL,
+    applied_at  TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))
 );
 
 -- This must be the last statement.
-INSERT INTO _inbox_migrations (version) VALUES (1);
+INSERT INTO _inbox_migrations (version, min_version) VALUES (1, 1);

@@ -1,7 +1,7 @@
 //! Runs the migration files with the table names that the user chose.
 //!
-//! A migration ends by recording its own version. It must leave the tables usable for the previous release, which
-//! ignores versions that it does not know. If no migration is pending, nothing is locked or written.
+//! A migration ends by recording its own version. It also records the oldest version that may still use the tables
+//! (`version.rs`). If no migration is pending, nothing is locked or written.
 //!
 //! A schema-only dump has the tables without those records. Every migration after the first must therefore tolerate
 //! that its changes already exist.
@@ -9,11 +9,9 @@
 use inbox_core::schema::{TableKind, Tables};
 
 use super::schema::Catalog;
+use super::version::{MIGRATIONS, VERSION, too_new, unmet_version};
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{all_rows, run};
-
-/// The migrations, oldest first. Each database has a file for each.
-const MIGRATIONS: [&str; 1] = ["inbox"];
 
 /// The SQL files of one database.
 pub(in crate::db) type Files = [&'static str; MIGRATIONS.len()];
@@ -75,6 +73,14 @@ pub enum MigrationError {
         /// The configured name of the table.
         table: String,
     },
+    /// A later release has migrated the tables, and [no longer allows](crate::guide::tables) this one to use them.
+    #[error("{}", too_new(*required, *supported))]
+    TablesTooNew {
+        /// The oldest schema version that may use the tables.
+        required: i64,
+        /// This release's schema version, which is the number of its last migration.
+        supported: i64,
+    },
     /// A statement of a migration failed.
     #[error("migration {version} of the inbox tables failed")]
     Failed {
@@ -116,7 +122,7 @@ pub(in crate::db) async fn pending<Db: Catalog>(
     files: Files,
     tables: &Tables,
     schema: &str,
-) -> sqlx::Result<Vec<(i64, String)>> {
+) -> Result<Vec<(i64, String)>, MigrationError> {
     let mut all =
         Vec::from_iter((1_i64..).zip(migrations::<Db>(&files, tables).map(|(_, sql)| sql)));
     let [ledger, claims] = [TableKind::Migrations, TableKind::Processed].map(|it| tables.name(it));
@@ -124,6 +130,12 @@ pub(in crate::db) async fn pending<Db: Catalog>(
         return Ok(all);
     }
     let table = Db::quoted_table(tables, TableKind::Migrations);
+    if let Some(required) = unmet_version::<Db>(conn, &table).await? {
+        return Err(MigrationError::TablesTooNew {
+            required,
+            supported: VERSION,
+        });
+    }
     let mut applied = Vec::<i64>::new();
     for row in all_rows::<Db>(conn, format!("SELECT version FROM {table}")).await? {
         applied.push(row.integer(0)?);
@@ -131,7 +143,7 @@ pub(in crate::db) async fn pending<Db: Catalog>(
     // The first migration creates its own table last, so only the rows are missing, as after a schema-only dump. The
     // namespace is left to `build()`, which warns that it differs from that of the original.
     if applied.is_empty() && Db::describe(conn, schema, claims).await?.is_some() {
-        all[0].1 = format!("INSERT INTO {table} (version) VALUES (1)");
+        all[0].1 = format!("INSERT INTO {table} (version, min_version) VALUES (1, 1)");
     }
     all.retain(|(version, _)| !applied.contains(version));
     Ok(all)

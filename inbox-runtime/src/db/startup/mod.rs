@@ -4,3 +4,4 @@ pub(super) mod inspect;
 pub(super) mod migrate;
 pub(super) mod schema;
 pub(super) mod trial;
+mod version;

@@ -6,8 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Filter, WaitingState};
+use inbox_runtime::admin::{Admin, Filter, WaitingState};
 use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::schema::Tables;
 use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 
 /// New columns with the names that queries use for their own results, or read from another table.
@@ -107,7 +108,7 @@ on_each_database_tiered!(
             .run("CREATE INDEX inbox_messages_retries ON inbox_messages (retries)")
             .await;
         sandbox
-            .run("INSERT INTO _inbox_migrations (version) VALUES (2)")
+            .run("INSERT INTO _inbox_migrations (version, min_version) VALUES (2, 1)")
             .await;
         let count = ids.len() as i64;
         sandbox
@@ -176,5 +177,28 @@ on_each_database_tiered!(
         sandbox.deliver(keyed("m-1", "a")).await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_later_migration_can_lock_this_version_out() {
+        let sandbox = Db::fresh(4).await;
+        sandbox
+            .run("INSERT INTO _inbox_migrations (version, min_version) VALUES (4, 3)")
+            .await;
+        let inbox = process(&sandbox).register(stored::handler());
+        let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await;
+        for error in [
+            inbox.build().await.unwrap_err().to_string(),
+            inbox_runtime::migrate(&sandbox.pool)
+                .await
+                .unwrap_err()
+                .to_string(),
+            admin.unwrap_err().to_string(),
+        ] {
+            assert!(
+                error.contains("version 3 or later, but this release has version 1"),
+                "{error}"
+            );
+        }
     }
 );

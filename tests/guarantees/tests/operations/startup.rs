@@ -465,8 +465,8 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(10).await;
         // A migration cannot record itself in this table.
         sandbox.run(DROP_INBOX_TABLES).await;
-        sandbox.run("CREATE TABLE theirs (version BIGINT); \
-                                CREATE VIEW _inbox_migrations AS SELECT DISTINCT version FROM theirs").await;
+        sandbox.run("CREATE TABLE theirs (version BIGINT, min_version BIGINT); \
+                     CREATE VIEW _inbox_migrations AS SELECT DISTINCT version, min_version FROM theirs").await;
         let other = sandbox.another_pool(3).await;
         for pool in [&sandbox.pool, &other, &sandbox.pool, &other] {
             let refused = tokio::time::timeout(Duration::from_secs(20), migrate(pool))

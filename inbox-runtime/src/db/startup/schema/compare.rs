@@ -5,6 +5,7 @@ use inbox_core::schema::{TableKind, Tables};
 use super::actual::{Catalog, Column, Index, Table, bare};
 use super::expected::{Content, ExpectedTable, Filled, expected_tables};
 use crate::db::startup::inspect::Finding;
+use crate::db::startup::version::{VERSION, too_new, unmet_version};
 
 const RUN_MIGRATIONS: &str = "run `inbox_runtime::migrate(&pool)` or add `.migrate_on_start()`";
 
@@ -16,6 +17,7 @@ pub(crate) async fn check_tables<Db: Catalog>(
 ) -> sqlx::Result<Vec<Finding>> {
     let (mut findings, mut missing) = (Vec::new(), Vec::new());
     for expected in expected_tables(tables) {
+        let earlier = findings.len();
         let sentence = |end: String| format!("the table {:?} {end}", expected.name);
         let problems = match Db::describe(conn, schema, expected.name).await? {
             None => {
@@ -48,6 +50,13 @@ pub(crate) async fn check_tables<Db: Catalog>(
             }
         };
         findings.extend(problems.into_iter().map(sentence).map(Finding::problem));
+        if expected.name == tables.name(TableKind::Migrations) && findings.len() == earlier {
+            let table = Db::quoted_table(&tables.clone().schema(schema), TableKind::Migrations);
+            // The other findings would mislead: a column that the later release has dropped makes a table look too old.
+            if let Some(required) = unmet_version::<Db>(conn, &table).await? {
+                return Ok(vec![Finding::problem(too_new(required, VERSION))]);
+            }
+        }
     }
     let missing = match &*missing {
         [] => return Ok(findings),

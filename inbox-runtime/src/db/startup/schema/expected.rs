@@ -53,7 +53,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
+pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
     let claims = ExpectedTable {
         name: tables.name(TableKind::Processed),
         columns: vec![
@@ -283,6 +283,18 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
         expires_by: None,
         privileges: &["SELECT"],
     };
+    // MySQL hides a table from a user without privileges on it. If this one were optional, such a user would pass the
+    // check of the version.
+    let migrations = ExpectedTable {
+        name: tables.name(TableKind::Migrations),
+        columns: vec![
+            ("version", Integer(4), Always),
+            ("min_version", Integer(4), Always),
+        ],
+        keys: &[&["version"]],
+        expires_by: None,
+        privileges: &["SELECT"],
+    };
     [
         claims,
         dead_letters,
@@ -296,5 +308,6 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 12] {
         consumers,
         relay,
         namespace,
+        migrations,
     ]
 }
