@@ -143,8 +143,8 @@ CREATE TABLE IF NOT EXISTS inbox_locks (
 
 -- One row per change made by an operator. Each new row deletes those that are older than 90 days.
 --
--- The `replay_` columns are set only for a replay of stored messages, whose `audit_id` is the replay id. An interrupted
--- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
+-- The `rerun_` columns are set only for a rerun of stored messages, whose `audit_id` the operator chose. An interrupted
+-- rerun continues after `rerun_position`. These rows never expire. Deleting one makes its id available again.
 CREATE TABLE IF NOT EXISTS inbox_audit (
     audit_id        VARBINARY(255) NOT NULL,
     actor           TEXT NOT NULL,
@@ -152,10 +152,10 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     result          TEXT,
     started_at      DATETIME(6) NOT NULL,
     finished_at     DATETIME(6),
-    replay_reason   TEXT,
-    replay_filter   LONGTEXT,
-    replay_messages BIGINT,
-    replay_position BIGINT,
+    rerun_reason    TEXT,
+    rerun_filter    LONGTEXT,
+    rerun_messages  BIGINT,
+    rerun_position  BIGINT,
     PRIMARY KEY (audit_id),
     KEY inbox_audit_started_at (started_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

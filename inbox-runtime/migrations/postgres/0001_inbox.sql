@@ -170,8 +170,8 @@ CREATE TABLE IF NOT EXISTS inbox_locks (
 
 -- One row per change made by an operator. Each new row deletes those that are older than 90 days.
 --
--- The `replay_` columns are set only for a replay of stored messages, whose `audit_id` is the replay id. An interrupted
--- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
+-- The `rerun_` columns are set only for a rerun of stored messages, whose `audit_id` the operator chose. An interrupted
+-- rerun continues after `rerun_position`. These rows never expire. Deleting one makes its id available again.
 CREATE TABLE IF NOT EXISTS inbox_audit (
     audit_id        text COLLATE "C" NOT NULL,
     actor           text NOT NULL,
@@ -179,10 +179,10 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     result          text,
     started_at      timestamptz NOT NULL,
     finished_at     timestamptz,
-    replay_reason   text,
-    replay_filter   text,
-    replay_messages bigint,
-    replay_position bigint,
+    rerun_reason    text,
+    rerun_filter    text,
+    rerun_messages  bigint,
+    rerun_position  bigint,
     PRIMARY KEY (audit_id)
 );
 

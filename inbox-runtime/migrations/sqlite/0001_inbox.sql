@@ -145,8 +145,8 @@ CREATE TABLE IF NOT EXISTS inbox_locks (
 
 -- One row per change made by an operator. Each new row deletes those that are older than 90 days.
 --
--- The `replay_` columns are set only for a replay of stored messages, whose `audit_id` is the replay id. An interrupted
--- replay continues after `replay_position`. These rows never expire. Deleting one makes its replay id available again.
+-- The `rerun_` columns are set only for a rerun of stored messages, whose `audit_id` the operator chose. An interrupted
+-- rerun continues after `rerun_position`. These rows never expire. Deleting one makes its id available again.
 CREATE TABLE IF NOT EXISTS inbox_audit (
     audit_id        TEXT NOT NULL,
     actor           TEXT NOT NULL,
@@ -154,10 +154,10 @@ CREATE TABLE IF NOT EXISTS inbox_audit (
     result          TEXT,
     started_at      TEXT NOT NULL,
     finished_at     TEXT,
-    replay_reason   TEXT,
-    replay_filter   TEXT,
-    replay_messages INTEGER,
-    replay_position INTEGER,
+    rerun_reason    TEXT,
+    rerun_filter    TEXT,
+    rerun_messages  INTEGER,
+    rerun_position  INTEGER,
     PRIMARY KEY (audit_id)
 );
 

@@ -53,7 +53,7 @@ impl<'c, Db: Dialect> AuditRows<'c, Db> {
     pub(crate) async fn start(&mut self, id: &str, by: &str, action: &str) -> sqlx::Result<()> {
         let audit = self.table;
         let delete = Query::<Db>::new(format!(
-            "DELETE FROM {audit} WHERE started_at < {} AND replay_filter IS NULL",
+            "DELETE FROM {audit} WHERE started_at < {} AND rerun_filter IS NULL",
             Db::now_plus(&format!("(-{})", RETENTION.as_micros()))
         ));
         delete.execute(self.conn).await?;

@@ -86,7 +86,8 @@ impl Scan<'_> {
 impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn replay_record(&mut self, id: &str) -> sqlx::Result<Option<ReplayRecord>> {
         let select = format!(
-            "SELECT actor, replay_reason, replay_filter, replay_messages, replay_position, {}, {} FROM {} WHERE audit_id = $1",
+            "SELECT actor, rerun_reason, rerun_filter, rerun_messages, rerun_position, {}, {} \
+             FROM {} WHERE audit_id = $1",
             as_micros::<Db>("started_at"),
             as_micros::<Db>("finished_at"),
             Db::table_names(self.statements).audit,
@@ -97,10 +98,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(Some(ReplayRecord {
             id: id.to_owned(),
             by: row.text("actor")?,
-            reason: row.text("replay_reason")?,
-            filter: row.text("replay_filter")?,
-            messages: row.integer("replay_messages")?,
-            last_row: row.integer("replay_position")?,
+            reason: row.text("rerun_reason")?,
+            filter: row.text("rerun_filter")?,
+            messages: row.integer("rerun_messages")?,
+            last_row: row.integer("rerun_position")?,
             started_at: row.time("started_at_micros")?,
             finished_at: row.optional_time("finished_at_micros")?,
         }))
@@ -116,11 +117,12 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let or_lock = Db::on_conflict(
             audit,
             "audit_id",
-            &[("replay_messages", "excluded.replay_messages")],
+            &[("rerun_messages", "excluded.rerun_messages")],
             "FALSE",
         );
         let upsert = format!(
-            "INSERT INTO {audit} (audit_id, actor, action, replay_reason, replay_filter, replay_messages, replay_position, started_at) \
+            "INSERT INTO {audit} \
+                 (audit_id, actor, action, rerun_reason, rerun_filter, rerun_messages, rerun_position, started_at) \
              VALUES ($1, $2, $3, $4, $5, 0, 0, {now}) {or_lock}"
         );
         let ReplayRequest { id, by, reason } = request;
@@ -148,10 +150,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<ReplayRecord> {
         let (id, messages) = (&*record.id, record.messages + batch.len() as u64);
         let changes = match batch.last() {
-            Some(last) => format!(
-                "replay_messages = {messages}, replay_position = {}",
-                last.id
-            ),
+            Some(last) => format!("rerun_messages = {messages}, rerun_position = {}", last.id),
             None => format!(
                 "result = '{messages} queued', finished_at = {}",
                 Db::CURRENT_TIME
