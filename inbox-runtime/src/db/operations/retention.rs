@@ -62,7 +62,17 @@ impl Expiry {
     /// Returns the key of the [`Bookmark`].
     pub(crate) fn name(&self) -> String {
         let consumer = self.consumer.as_deref().unwrap_or_default();
-        format!("{:?} {consumer}", self.rows)
+        // Other versions read these keys, so renaming a variant must not change them.
+        let rows = match self.rows {
+            PurgeTarget::Claims => "claims",
+            PurgeTarget::Discarded => "discarded",
+            PurgeTarget::Attempts => "attempts",
+            PurgeTarget::Stored => "stored",
+            PurgeTarget::Replayed => "replayed",
+            PurgeTarget::Sent => "sent",
+            PurgeTarget::Steps => "steps",
+        };
+        format!("{rows} {consumer}")
     }
 
     /// Returns the condition that a row is among those that expire. `consumer` is an SQL expression for the name.
