@@ -87,6 +87,11 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 --   done        processed, and kept for replays
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
+--
+-- `is_stored` is 1 for a message in stored mode, whose row stays when it is finished. It is 0 for a parked or replayed
+-- one, whose row is then deleted, unless its handler is in stored mode.
+-- `claimed_at`, `claimed_by` and `claim_token` describe the lease. A finished row keeps `claimed_at` until its ordering
+-- key has advanced. If its process crashes before that, the reaper finds the key by it.
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- Each delay resets `stored_at`, so the first one sets `delayed_since` to when the message was received or replayed.
 -- For an unidentified message, it is the first failure.
@@ -117,6 +122,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     done_at         DATETIME(6),
     delayed_since   DATETIME(6),
     requested_until DATETIME(6),
+    is_stored       INT NOT NULL DEFAULT 0,
     is_retry        INT NOT NULL DEFAULT 1,
     lost_leases     INT NOT NULL DEFAULT 0,
     created_at      DATETIME(6),

@@ -113,6 +113,10 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --
 -- `status` has no CHECK constraint, because the server would parse and plan it again for every statement.
 -- Autovacuum runs early, because polls scan the dead index entries that leases leave.
+-- `is_stored` is 1 for a message in stored mode, whose row stays when it is finished. It is 0 for a parked or replayed
+-- one, whose row is then deleted, unless its handler is in stored mode.
+-- `claimed_at`, `claimed_by` and `claim_token` describe the lease. A finished row keeps `claimed_at` until its ordering
+-- key has advanced. If its process crashes before that, the reaper finds the key by it.
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
 -- Each delay resets `stored_at`, so the first one sets `delayed_since` to when the message was received or replayed.
 -- For an unidentified message, it is the first failure.
@@ -142,6 +146,7 @@ CREATE TABLE inbox_messages (
     done_at         timestamptz,
     delayed_since   timestamptz,
     requested_until timestamptz,
+    is_stored       integer NOT NULL DEFAULT 0,
     is_retry        integer NOT NULL DEFAULT 1,
     lost_leases     integer NOT NULL DEFAULT 0,
     created_at      timestamptz,

@@ -14,17 +14,17 @@ WHERE consumer_name = $1 AND message_id IN ({ids});
 
 -- name: store
 -- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, caused_by, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type, ordering_key,
+    caused_by, created_at, is_stored, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
 VALUES {rows};
 
 -- name: store_row
 -- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
-({parameters}, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), NULL, UTC_TIMESTAMP(6));
+({parameters}, 1, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), NULL, UTC_TIMESTAMP(6));
 
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
-({parameters}, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
+({parameters}, 1, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
     TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND,
     GREATEST(UTC_TIMESTAMP(6), TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND));
 
@@ -39,7 +39,7 @@ SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     -- The columns that tell the kind of row, which are read by name.
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros,
-    received_at IS NOT NULL AS is_stored
+    is_stored
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= UTC_TIMESTAMP(6)

@@ -15,9 +15,9 @@ WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
 
 -- name: store
 -- Stores new messages. The values are arrays, because the server takes longer to plan a list than to run it.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, caused_by, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
-SELECT id, consumer, source, headers, payload, type, key, caused_by, to_timestamp(created / 1e6), 0,
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type, ordering_key,
+    caused_by, created_at, is_stored, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
+SELECT id, consumer, source, headers, payload, type, key, caused_by, to_timestamp(created / 1e6), 1, 0,
     CASE WHEN key IS NULL THEN 'pending' ELSE 'waiting' END, statement_timestamp(), statement_timestamp(),
     timestamptz 'epoch' + due * interval '1 microsecond',
     GREATEST(statement_timestamp(), timestamptz 'epoch' + due * interval '1 microsecond')
@@ -103,7 +103,7 @@ RETURNING id, convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'), payload,
     convert_to(rerun, 'UTF8') AS rerun, convert_to(origin, 'UTF8') AS origin, origin_id,
     convert_to(recipients, 'UTF8') AS recipients, convert_to(declined_by, 'UTF8') AS declined_by,
     (extract(epoch FROM created_at) * 1000000)::bigint AS created_at_micros,
-    (received_at IS NOT NULL)::int AS is_stored;
+    is_stored;
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it

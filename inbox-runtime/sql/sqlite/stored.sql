@@ -14,18 +14,18 @@ WHERE consumer_name = $1 AND message_id IN ({ids});
 
 -- name: store
 -- Stores new messages. {rows} has a `store_row` or a `store_scheduled_row` for each.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type,
-    ordering_key, caused_by, created_at, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
+INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type, ordering_key,
+    caused_by, created_at, is_stored, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
 VALUES {rows};
 
 -- name: store_row
 -- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
-({parameters}, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+({parameters}, 1, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'));
 
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
-({parameters}, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+({parameters}, 1, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch'),
     max(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch')));
 
@@ -41,7 +41,7 @@ SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     -- The columns that tell the kind of row, which are read by name.
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000 AS created_at_micros,
-    received_at IS NOT NULL AS is_stored
+    is_stored
 FROM {messages}
 WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
     AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')

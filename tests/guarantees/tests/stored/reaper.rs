@@ -43,7 +43,7 @@ on_each_database_tiered!(
             fleet.store(STORED, &["a-1"]).await;
             fleet.lease_to_a_stranger("a-1", -1).await;
             let same = "consumer_name, source, status, headers, payload, received_at, next_attempt_at, claimed_at, \
-                        claimed_by, claim_token";
+                        claimed_by, claim_token, is_stored";
             fleet.sandbox.run(&format!(
                 "INSERT INTO inbox_messages (message_id, {same}) \
                  WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 120) \

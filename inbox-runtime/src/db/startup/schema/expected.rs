@@ -149,6 +149,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
             ("done_at", Time, Sometimes),
             ("delayed_since", Time, Sometimes),
             ("requested_until", Time, Sometimes),
+            ("is_stored", Integer(4), ByDefault("0")),
             ("is_retry", Integer(4), ByDefault("1")),
             ("lost_leases", Integer(4), ByDefault("0")),
             ("created_at", Time, Sometimes),

@@ -44,8 +44,7 @@ impl RowKind {
     /// Returns the columns that [`read`](Self::read) needs. The statements that lease rows repeat them.
     pub(super) fn columns<Db: Dialect>() -> String {
         format!(
-            "id, message_id, ordering_key, rerun, {}, CASE WHEN received_at IS NULL THEN 0 ELSE 1 END AS is_stored, \
-             origin, origin_id, recipients, declined_by",
+            "id, message_id, ordering_key, rerun, {}, is_stored, origin, origin_id, recipients, declined_by",
             as_micros::<Db>("created_at")
         )
     }

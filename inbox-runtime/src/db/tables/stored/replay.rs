@@ -186,7 +186,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         }
         let changes = format!(
             "status = CASE WHEN ordering_key IS NULL THEN {Pending} ELSE {Waiting} END, \
-             received_at = COALESCE(received_at, stored_at), \
+             is_stored = 1, received_at = COALESCE(received_at, stored_at), \
              stored_at = {now}, next_attempt_at = {now}, claimed_at = NULL, done_at = NULL, lost_leases = 0, \
              delayed_since = NULL, requested_until = NULL, last_error = NULL, is_retry = 1, rerun = $1",
             now = Db::CURRENT_TIME

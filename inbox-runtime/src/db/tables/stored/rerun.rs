@@ -28,7 +28,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Marks a locked, dead row as done if it holds a stored message that was processed. Returns whether it does.
     pub(super) async fn restore_done(&mut self, id: i64, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         let select = Query::<Db>::new(format!(
-            "SELECT payload FROM {} WHERE id = $1 AND rerun IS NOT NULL AND received_at IS NOT NULL",
+            "SELECT payload FROM {} WHERE id = $1 AND rerun IS NOT NULL AND is_stored = 1",
             self.table
         ));
         let Some(row) = select.integer(id).optional(self.conn).await? else {
