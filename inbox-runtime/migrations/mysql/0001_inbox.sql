@@ -24,12 +24,12 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
+-- `erased_at`, here, in the messages table and in the outbox, is when the payload, headers and error were emptied.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
 -- `is_local` is set for such an entry if its source is a local destination, whose later subscribers get a row too.
--- `has_payload` lets the purge find replayed dead letters without reading those that it has erased.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     entry_key       VARBINARY(64) NOT NULL UNIQUE,
@@ -48,6 +48,7 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     attempts        INT NOT NULL,
     headers         LONGTEXT NOT NULL,
     payload         LONGBLOB NOT NULL,
+    erased_at       DATETIME(6),
     first_failed_at DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     last_failed_at  DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     discarded_at    DATETIME(6),
@@ -58,10 +59,9 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     created_at      DATETIME(6),
     rerun           TEXT,
     replayed_by     TEXT,
-    has_payload     BOOLEAN AS (headers <> 'erased') STORED,
     KEY inbox_dead_letters_blocking (message_id(255), consumer_name, replayed_at),
     KEY inbox_dead_letters_open (discarded_at, replayed_at),
-    KEY inbox_dead_letters_replayed (has_payload, consumer_name, replayed_at),
+    KEY inbox_dead_letters_replayed (erased_at, consumer_name, replayed_at),
     KEY inbox_dead_letters_discarded (consumer_name, discarded_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
@@ -110,6 +110,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
                     CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
     headers         LONGTEXT NOT NULL,
     payload         LONGBLOB NOT NULL,
+    erased_at       DATETIME(6),
     stored_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     next_attempt_at DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     claimed_at      DATETIME(6),
@@ -190,6 +191,7 @@ CREATE TABLE IF NOT EXISTS inbox_outbox (
     message_type     TEXT,
     headers          LONGTEXT,
     payload          LONGBLOB NOT NULL,
+    erased_at        DATETIME(6),
     created_at       DATETIME(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
     status           VARCHAR(16) NOT NULL DEFAULT 'pending',
     blocked_key      VARBINARY(255),

@@ -44,6 +44,7 @@ CREATE TABLE inbox_partitioned_claims (
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
+-- `erased_at`, here, in the messages table and in the outbox, is when the payload, headers and error were emptied.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
@@ -67,6 +68,7 @@ CREATE TABLE inbox_dead_letters (
     attempts        integer NOT NULL,
     headers         text NOT NULL,
     payload         bytea NOT NULL,
+    erased_at       timestamptz,
     first_failed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
     last_failed_at  timestamptz NOT NULL DEFAULT statement_timestamp(),
     discarded_at    timestamptz,
@@ -83,7 +85,7 @@ CREATE INDEX inbox_dead_letters_all ON inbox_dead_letters (message_id);
 -- Counts, lists and the purge use these. No lookup of a message states their conditions, or it could use them too.
 CREATE INDEX inbox_dead_letters_open ON inbox_dead_letters (id) WHERE COALESCE(replayed_at, discarded_at) IS NULL;
 CREATE INDEX inbox_dead_letters_replayed ON inbox_dead_letters (consumer_name, replayed_at)
-    WHERE replayed_at IS NOT NULL AND headers <> 'erased';
+    WHERE replayed_at IS NOT NULL AND erased_at IS NULL;
 CREATE INDEX inbox_dead_letters_discarded ON inbox_dead_letters (consumer_name, discarded_at)
     WHERE discarded_at IS NOT NULL;
 
@@ -134,6 +136,7 @@ CREATE TABLE inbox_messages (
     status          text COLLATE "C" NOT NULL DEFAULT 'pending',
     headers         text NOT NULL,
     payload         bytea NOT NULL,
+    erased_at       timestamptz,
     stored_at       timestamptz NOT NULL DEFAULT statement_timestamp(),
     next_attempt_at timestamptz NOT NULL DEFAULT statement_timestamp(),
     claimed_at      timestamptz,
@@ -217,6 +220,7 @@ CREATE TABLE inbox_outbox (
     message_type     text,
     headers          text,
     payload          bytea NOT NULL,
+    erased_at        timestamptz,
     created_at       timestamptz NOT NULL DEFAULT statement_timestamp(),
     status           text COLLATE "C" NOT NULL DEFAULT 'pending',
     blocked_key      text COLLATE "C",

@@ -22,6 +22,7 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
 -- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
+-- `erased_at`, here, in the messages table and in the outbox, is when the payload, headers and error were emptied.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
@@ -45,6 +46,7 @@ CREATE TABLE inbox_dead_letters (
     attempts        INTEGER NOT NULL,
     headers         TEXT NOT NULL,
     payload         BLOB NOT NULL,
+    erased_at       TEXT,
     first_failed_at TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     last_failed_at  TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     discarded_at    TEXT,
@@ -61,7 +63,7 @@ CREATE INDEX inbox_dead_letters_all ON inbox_dead_letters (message_id);
 -- Counts, lists and the purge use these. No lookup of a message states their conditions, or it could use them too.
 CREATE INDEX inbox_dead_letters_open ON inbox_dead_letters (id) WHERE COALESCE(replayed_at, discarded_at) IS NULL;
 CREATE INDEX inbox_dead_letters_replayed ON inbox_dead_letters (consumer_name, replayed_at)
-    WHERE replayed_at IS NOT NULL AND headers <> 'erased';
+    WHERE replayed_at IS NOT NULL AND erased_at IS NULL;
 CREATE INDEX inbox_dead_letters_discarded ON inbox_dead_letters (consumer_name, discarded_at)
     WHERE discarded_at IS NOT NULL;
 
@@ -110,6 +112,7 @@ CREATE TABLE inbox_messages (
                     CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
     headers         TEXT NOT NULL,
     payload         BLOB NOT NULL,
+    erased_at       TEXT,
     stored_at       TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     next_attempt_at TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     claimed_at      TEXT,
@@ -194,6 +197,7 @@ CREATE TABLE inbox_outbox (
     message_type     TEXT,
     headers          TEXT,
     payload          BLOB NOT NULL,
+    erased_at        TEXT,
     created_at       TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     status           TEXT NOT NULL DEFAULT 'pending',
     blocked_key      TEXT,

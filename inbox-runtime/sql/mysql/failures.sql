@@ -34,6 +34,7 @@ ON DUPLICATE KEY UPDATE
     claimed_at = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_at),
     claimed_by = IF(status IN ('done', 'dead', 'stopped'), NULL, claimed_by),
     claim_token = IF(status IN ('done', 'dead', 'stopped'), NULL, claim_token),
+    erased_at = IF(status IN ('done', 'dead', 'stopped'), NULL, erased_at),
     done_at = IF(status IN ('done', 'dead', 'stopped'), NULL, done_at),
     last_error = IF(status IN ('done', 'dead', 'stopped'), VALUES(last_error), last_error),
     delayed_since = IF(status IN ('done', 'dead', 'stopped'), VALUES(delayed_since), delayed_since),
@@ -55,9 +56,9 @@ VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)),
     $14, $15, $16, $17, $18)
 ON DUPLICATE KEY UPDATE
-    {dead_letters}.payload = IF({dead_letters}.headers IN ('erased', 'discarded'),
+    {dead_letters}.payload = IF(COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL,
         VALUES(payload), {dead_letters}.payload),
-    {dead_letters}.headers = IF({dead_letters}.headers IN ('erased', 'discarded'),
+    {dead_letters}.headers = IF(COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL,
         VALUES(headers), {dead_letters}.headers),
     {dead_letters}.reason = IF({reopens}, VALUES(reason), {dead_letters}.reason),
     {dead_letters}.failure = IF({reopens}, VALUES(failure), {dead_letters}.failure),
@@ -68,4 +69,5 @@ ON DUPLICATE KEY UPDATE
     {dead_letters}.attempts = IF({reopens}, GREATEST({dead_letters}.attempts, $9), {dead_letters}.attempts),
     {dead_letters}.last_failed_at = IF({reopens}, UTC_TIMESTAMP(6), {dead_letters}.last_failed_at),
     {dead_letters}.replayed_at = IF({reopens}, NULL, {dead_letters}.replayed_at),
+    {dead_letters}.erased_at = NULL,
     {dead_letters}.discarded_at = NULL;

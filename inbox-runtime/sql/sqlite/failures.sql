@@ -34,6 +34,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     claimed_at = NULL,
     claimed_by = NULL,
     claim_token = NULL,
+    erased_at = NULL,
     done_at = NULL,
     last_error = excluded.last_error,
     delayed_since = excluded.delayed_since,
@@ -57,9 +58,9 @@ VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, strftime('%Y-%m-%dT%H
         strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),
     $14, $15, $16, $17, $18)
 ON CONFLICT (entry_key) DO UPDATE SET
-    payload = CASE WHEN {dead_letters}.headers IN ('erased', 'discarded')
+    payload = CASE WHEN COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL
         THEN excluded.payload ELSE {dead_letters}.payload END,
-    headers = CASE WHEN {dead_letters}.headers IN ('erased', 'discarded')
+    headers = CASE WHEN COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL
         THEN excluded.headers ELSE {dead_letters}.headers END,
     reason = excluded.reason,
     failure = excluded.failure,
@@ -69,6 +70,7 @@ ON CONFLICT (entry_key) DO UPDATE SET
     message_type = excluded.message_type,
     attempts = max({dead_letters}.attempts, $9),
     last_failed_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+    erased_at = NULL,
     discarded_at = NULL,
     replayed_at = NULL
 WHERE {reopens};

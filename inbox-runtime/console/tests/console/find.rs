@@ -440,7 +440,7 @@ async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
     assert_eq!(Postgres::number(pool, empty).await, 0);
 
     let erase =
-        winner("UPDATE inbox_messages SET headers = 'erased' WHERE message_id = 'ok-9'").await;
+        winner("UPDATE inbox_messages SET erased_at = stored_at WHERE message_id = 'ok-9'").await;
     let (messages, request) = (admin.messages(), ReplayRequest::new("1", "ada", "vat"));
     let (replayed, ()) = tokio::join!(messages.replay(&second, request, |_| ()), commit(erase));
     assert_eq!(replayed.unwrap().queued, 0);

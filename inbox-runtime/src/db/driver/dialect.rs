@@ -46,9 +46,6 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Whether an index can cover only some rows. If not, it begins with the column that would select them.
     const HAS_PARTIAL_INDEXES: bool = true;
 
-    /// The condition that a dead letter was not erased, as the index of replayed ones states it.
-    const IS_UNERASED_LETTER: &str = "headers <> 'erased'";
-
     /// Whether an INSERT can have RETURNING.
     const HAS_RETURNING: bool = true;
 

@@ -44,7 +44,6 @@ impl Dialect for MySql {
     const UPDATES_FROM_ITSELF: bool = false;
     const HAS_RETURNING: bool = false;
     const HAS_PARTIAL_INDEXES: bool = false;
-    const IS_UNERASED_LETTER: &str = "has_payload = 1";
 
     fn address(options: &sqlx::mysql::MySqlConnectOptions, schema: &str) -> String {
         format!("{}:{}/{schema}", options.get_host(), options.get_port())

@@ -9,7 +9,9 @@ use crate::db::driver::dialect::{Dialect, list};
 use crate::db::driver::query::{Query, Row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::dead_letters::IS_OPEN_LETTER;
-use crate::db::tables::erase::{HAS_PAYLOAD, outbox_by_cause, outbox_tenants, with_local_messages};
+use crate::db::tables::erase::{
+    IS_NOT_ERASED, outbox_by_cause, outbox_tenants, with_local_messages,
+};
 use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
 use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, waiting_state};
 use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Processing, Stopped};
@@ -283,7 +285,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             id: "id",
             message_type: "message_type",
             failure: &format!("CASE WHEN status = {Pending} THEN last_error END"),
-            has_content: HAS_PAYLOAD,
+            has_content: IS_NOT_ERASED,
             ..Select::new::<Db>(messages, &kind, time)
         };
         self.add(stored).await?;
@@ -291,7 +293,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         // A replayed dead letter without a claim key waits in rows without an id.
         let from = &format!(
             "(SELECT letter.message_id, letter.tenant, queued.consumer_name, letter.message_type, queued.id, \
-                 queued.headers, queued.ordering_key, queued.status, queued.claimed_at, queued.next_attempt_at, \
+                 queued.erased_at, queued.ordering_key, queued.status, queued.claimed_at, queued.next_attempt_at, \
                  queued.not_before, queued.last_error \
              FROM {letters} AS letter JOIN {messages} AS queued ON {IS_REPLAY_OF_LETTER}) AS unidentified"
         );
@@ -316,7 +318,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             message_type: "message_type",
             detail: "reason",
             failure: "failure",
-            has_content: HAS_PAYLOAD,
+            has_content: IS_NOT_ERASED,
             ..Select::new::<Db>(&self.tables.dead_letters, kind, time)
         };
         self.add(select).await
@@ -343,7 +345,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             detail: "destination",
             published_id: "published_id",
             failure: "failure",
-            has_content: HAS_PAYLOAD,
+            has_content: IS_NOT_ERASED,
             ..Select::new::<Db>(&from, kind, "COALESCE(sent_at, created_at)")
         };
         self.add(select).await?;

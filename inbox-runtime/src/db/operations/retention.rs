@@ -17,7 +17,7 @@ use crate::db::driver::dialect::{Dialect, as_micros, by_index, list, time_litera
 use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::consumers::ConsumerRows;
-use crate::db::tables::erase::{Erasable, ErasableRow, HAS_PAYLOAD};
+use crate::db::tables::erase::{Erasable, ErasableRow, IS_NOT_ERASED};
 use crate::db::tables::reports::Report;
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::values::status::MessageStatus::Done;
@@ -76,14 +76,14 @@ impl Expiry {
     }
 
     /// Returns the condition that a row is among those that expire. `consumer` is an SQL expression for the name.
-    pub(in crate::db) fn selects<Db: Dialect>(&self, consumer: &str) -> String {
+    pub(in crate::db) fn selects(&self, consumer: &str) -> String {
         let is_owned = match (self.rows, &self.consumer) {
             (PurgeTarget::Sent, _) => return "TRUE".to_owned(),
             (_, None) => "consumer_name IS NULL".to_owned(),
             (_, Some(_)) => format!("consumer_name = {consumer}"),
         };
         match self.rows {
-            PurgeTarget::Replayed => format!("{is_owned} AND {}", Db::IS_UNERASED_LETTER),
+            PurgeTarget::Replayed => format!("{is_owned} AND {IS_NOT_ERASED}"),
             _ => is_owned,
         }
     }
@@ -155,7 +155,7 @@ pub(crate) async fn oldest_rows<Db: Dialect>(
             "(SELECT COALESCE(CASE WHEN {time} > '1970-01-02' THEN {} END, 0) FROM {table} \
              WHERE {} AND {time} <= {} ORDER BY {time} LIMIT 1)",
             Db::epoch_microseconds(time),
-            expiry.selects::<Db>(&consumer),
+            expiry.selects(&consumer),
             Db::now_plus(&format!("(-{})", min_age(expiry).as_micros())),
         )
     };
@@ -409,7 +409,7 @@ pub(in crate::db) fn is_in_scope<Db: Dialect>(
         _ => &tables.consumers,
     };
     let mut conditions = vec![
-        expiry.selects::<Db>("$1"),
+        expiry.selects("$1"),
         format!(
             "(SELECT max({}) FROM {records} AS recorded WHERE {is_own}) <= $2",
             rows.retention_column()
@@ -451,7 +451,7 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
         // An operator can also run a done message or a replayed dead letter again, which must not repeat an external
         // call. The row of that dead letter stays forever, so it counts only until it has lost its payload.
         PurgeTarget::Steps => (
-            &*format!("{is_open_or_queued} OR letter.discarded_at IS NULL AND {HAS_PAYLOAD}"),
+            &*format!("{is_open_or_queued} OR letter.discarded_at IS NULL AND {IS_NOT_ERASED}"),
             "",
         ),
         PurgeTarget::Claims | PurgeTarget::Discarded => (is_open_or_queued.as_str(), is_not_done),

@@ -173,7 +173,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
              WHERE since > {cutoff} OR NOT {is_needed} ORDER BY since LIMIT 1",
             age = age::<Db>("since"),
             columns = expiry.rows.columns(),
-            is_owned = expiry.selects::<Db>("$1"),
+            is_owned = expiry.selects("$1"),
             is_new = is_new.unwrap_or_default(),
             now = Db::CURRENT_TIME,
             cutoff = Db::now_plus(&format!("(-{})", expiry.max_age().as_micros())),
@@ -202,7 +202,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
         let rows = format!(
             "(SELECT {} FROM {table} WHERE {} AND {time} < {} LIMIT {limit}) AS old",
             expiry.rows.columns(),
-            expiry.selects::<Db>("$1"),
+            expiry.selects("$1"),
             Db::now_plus(&ahead)
         );
         let select = Query::<Db>::new(format!(

@@ -7,7 +7,7 @@ use inbox_core::MessageId;
 
 use super::attempts;
 use super::claim::{BY_KEY, ClaimKey};
-use super::erase::HAS_PAYLOAD;
+use super::erase::IS_NOT_ERASED;
 use super::filter::{DeadLetterState, Filter};
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
 use crate::db::driver::query::{Query, Row, all_rows};
@@ -337,7 +337,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     pub(in crate::db) async fn reopen(self, id: i64) -> sqlx::Result<bool> {
         let update = Query::<Db>::new(format!(
             "UPDATE {} SET replayed_at = NULL, last_failed_at = {} \
-             WHERE id = $1 AND {HAS_PAYLOAD} AND discarded_at IS NULL",
+             WHERE id = $1 AND {IS_NOT_ERASED} AND discarded_at IS NULL",
             self.table,
             Db::CURRENT_TIME
         ));
@@ -403,7 +403,7 @@ fn columns<Db: Dialect>() -> String {
     format!(
         "id, source, consumer_name, message_id, tenant, message_type, handler, reason, failure, replayed_by, attempts, \
          replays, rerun, recipients, length(payload) AS payload_bytes, \
-         CASE WHEN {HAS_PAYLOAD} THEN 0 ELSE 1 END AS is_erased, {}",
+         CASE WHEN {IS_NOT_ERASED} THEN 0 ELSE 1 END AS is_erased, {}",
         times.join(", "),
     )
 }

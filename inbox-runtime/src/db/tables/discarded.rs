@@ -6,7 +6,7 @@ use inbox_core::__internal::PayloadHash;
 
 use super::claim::{BY_KEY, ClaimKey};
 use super::dead_letters::{DeadLetterRows, IS_BLOCKING, check_written};
-use super::erase::HAS_PAYLOAD;
+use super::erase::IS_NOT_ERASED;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
 use crate::db::values::dead_letter::DeadLetter;
@@ -23,7 +23,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.bytes(0)?);
         let update = Query::<Db>::new(format!(
             "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, \
-             headers = CASE WHEN {HAS_PAYLOAD} THEN 'discarded' ELSE headers END WHERE id = $1"
+             headers = '' WHERE id = $1"
         ));
         let update = update.integer(id).bytes(hash.as_bytes()).bytes(b"");
         check_written(update.execute(self.conn).await?)
@@ -45,7 +45,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
             "SELECT id FROM {} WHERE message_id = $1 AND {IS_DISCARDED} AND ( \
                  entry_key = $3 AND (replayed_at IS NULL OR replayed_at = discarded_at) \
                  OR consumer_name = $2 AND {IS_BLOCKING} \
-                     AND (payload_hash = $4 OR NOT ({HAS_PAYLOAD}) OR {retries_vary})) LIMIT 1",
+                     AND (payload_hash = $4 OR NOT ({IS_NOT_ERASED}) OR {retries_vary})) LIMIT 1",
             self.table
         ));
         let (entry_key, hash) = (

@@ -1,9 +1,9 @@
 //! Erases the content of finished rows. The rows stay, because they identify duplicates and completed external calls.
 //!
-//! An erased message has the `headers` value `erased`. An erased step result or response is empty. No real value looks
-//! like that, so no table needs a column for the mark.
+//! An erased message has `erased_at`. An erased step result or response is empty, which no real one is, so the claims
+//! need no column for the mark.
 //!
-//! A replay checks for the mark under the row's lock.
+//! A replay checks for the mark under the row's lock, or it could queue a message that was just emptied.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +14,8 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::values::status::IS_OVER;
 use crate::db::values::status::OutboxStatus::Sent;
 
-/// The condition that a stored message, dead letter or outbox row was not erased. The `sql` folder repeats it.
-/// Only an outbox row can lack headers.
-pub(in crate::db) const HAS_PAYLOAD: &str = "COALESCE(headers, '') <> 'erased'";
+/// The condition that a stored message, dead letter or outbox row was not erased.
+pub(in crate::db) const IS_NOT_ERASED: &str = "erased_at IS NULL";
 
 /// A table that holds data from messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,17 +118,18 @@ impl Erasable {
         tables: &TableNames,
         rows: &[ErasableRow],
     ) -> sqlx::Result<u64> {
+        let emptied = format!(
+            "erased_at = {}, headers = '', payload = $1",
+            Db::CURRENT_TIME
+        );
         let (changes, is_finished) = match self {
             Self::DeadLetters => (
-                "headers = 'erased', payload = $1, failure = '', cause = NULL",
+                &*format!("{emptied}, failure = '', cause = NULL"),
                 "COALESCE(replayed_at, discarded_at) IS NOT NULL",
             ),
-            Self::Messages => (
-                "headers = 'erased', payload = $1, last_error = NULL",
-                IS_OVER,
-            ),
+            Self::Messages => (&*format!("{emptied}, last_error = NULL"), IS_OVER),
             Self::Outbox => (
-                "headers = 'erased', payload = $1, failure = NULL",
+                &*format!("{emptied}, failure = NULL"),
                 &*format!("status = {Sent}"),
             ),
             Self::Steps => ("result = $1", "TRUE"),
@@ -167,9 +167,9 @@ impl Erasable {
     /// Returns the table, and the condition that a row has something to erase.
     fn table_and_content(self, tables: &TableNames) -> (&str, &'static str) {
         match self {
-            Self::DeadLetters => (&tables.dead_letters, HAS_PAYLOAD),
-            Self::Messages => (&tables.messages, HAS_PAYLOAD),
-            Self::Outbox => (&tables.outbox, HAS_PAYLOAD),
+            Self::DeadLetters => (&tables.dead_letters, IS_NOT_ERASED),
+            Self::Messages => (&tables.messages, IS_NOT_ERASED),
+            Self::Outbox => (&tables.outbox, IS_NOT_ERASED),
             Self::Steps => (&tables.steps, "length(result) > 0"),
             Self::Attempts => (&tables.attempts, "last_failure <> ''"),
             Self::PartitionedClaims => (&tables.partitioned, "length(response) > 0"),
@@ -234,7 +234,7 @@ fn of_local_messages_too<Db: Dialect>(table: &str, tables: &TableNames, matches:
 pub(in crate::db) fn outbox_by_cause(tables: &TableNames) -> String {
     format!(
         "(SELECT COALESCE(caused_by, message_id) AS message_id, message_id AS published_id, id, destination, status, \
-         tenant, headers, failure, created_at, sent_at FROM {}) AS published",
+         tenant, erased_at, failure, created_at, sent_at FROM {}) AS published",
         tables.outbox
     )
 }

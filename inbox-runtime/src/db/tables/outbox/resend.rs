@@ -14,7 +14,7 @@ use super::record::{PublishOutcome, unsent};
 use super::rows::OutboxRows;
 use crate::db::driver::dialect::{Dialect, has_id, time_literal};
 use crate::db::driver::query::{Query, one_row};
-use crate::db::tables::erase::HAS_PAYLOAD;
+use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
 use crate::db::values::status::OutboxStatus::{Dead, Resending, Sent};
 
@@ -63,8 +63,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     pub(crate) async fn count_sent(&mut self, filter: &Filter) -> sqlx::Result<ResendReport> {
         let select = filter.query::<Db>("tenant", |matches| {
             format!(
-                "SELECT count(CASE WHEN {HAS_PAYLOAD} THEN 1 END) AS messages, \
-                 count(CASE WHEN NOT ({HAS_PAYLOAD}) THEN 1 END) AS erased, \
+                "SELECT count(CASE WHEN {IS_NOT_ERASED} THEN 1 END) AS messages, \
+                 count(CASE WHEN NOT ({IS_NOT_ERASED}) THEN 1 END) AS erased, \
                  (SELECT {watermark} FROM {relay} WHERE id = 1) AS purged_before FROM {table} WHERE {was_sent}{matches}",
                 watermark = Db::epoch_microseconds("watermark"),
                 relay = Db::table_names(self.statements).relay,
@@ -113,7 +113,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
              attempts = 0, failure = NULL, unroutable_since = NULL",
             Db::CURRENT_TIME
         );
-        let rows = format!("{} AND {HAS_PAYLOAD}", has_id(ids.iter().copied()));
+        let rows = format!("{} AND {IS_NOT_ERASED}", has_id(ids.iter().copied()));
         self.update(&changes, &rows).await
     }
 

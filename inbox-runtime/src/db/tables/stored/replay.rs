@@ -8,7 +8,7 @@ use super::scan::{RowKey, Scan};
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{as_micros, has_id};
 use crate::db::driver::query::Query;
-use crate::db::tables::erase::HAS_PAYLOAD;
+use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
@@ -192,7 +192,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             now = Db::CURRENT_TIME
         );
         let done = format!(
-            "{} AND status = {Done} AND {HAS_PAYLOAD}",
+            "{} AND status = {Done} AND {IS_NOT_ERASED}",
             has_id(batch.iter().map(|row| row.id))
         );
         let rerun = format!("replay:{replay_id}");

@@ -6,7 +6,7 @@ use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::time::microseconds;
-use crate::db::tables::erase::HAS_PAYLOAD;
+use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
 use crate::db::values::status::MessageStatus::Done;
 use crate::db::values::tenant::id_and_tenant;
@@ -50,7 +50,7 @@ impl<'a> Scan<'a> {
     fn query<Db: Dialect>(&self, columns: &str, table: &str, rest: &str) -> Query<'a, Db> {
         let (filter, after, through) = (self.filter, self.after, self.through);
         let mut conditions =
-            format!("status = {Done} AND {HAS_PAYLOAD} AND id > {after} AND id <= {through}");
+            format!("status = {Done} AND {IS_NOT_ERASED} AND id > {after} AND id <= {through}");
         conditions += &filter.period::<Db>(RECEIVED);
         // `next_attempt_at` is set together with the status, whereas `done_at` can be set later.
         let ended = Db::epoch_microseconds("next_attempt_at");

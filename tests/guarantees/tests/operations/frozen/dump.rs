@@ -34,8 +34,7 @@ where
             let (mut names, mut values) = (Vec::new(), Vec::new());
             for (index, column) in row.columns().iter().enumerate() {
                 let value = row.try_get_raw(index).unwrap();
-                // MySQL generates `has_payload`.
-                if value.is_null() || column.name() == "has_payload" {
+                if value.is_null() {
                     continue;
                 }
                 let type_name = value.type_info().name().to_owned();
