@@ -261,7 +261,7 @@ impl Ledger {
                 .await?;
         let blocked: Vec<String> = sqlx::query_scalar(
             "SELECT message_id FROM inbox_dead_letters \
-             WHERE consumer_name = 'billing' AND message_id IS NOT NULL AND replayed_at IS NULL",
+             WHERE consumer_name = 'billing' AND message_id IS NOT NULL AND status IN ('open', 'discarded')",
         )
         .fetch_all(pool)
         .await?;

@@ -19,11 +19,17 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     KEY inbox_processed_messages_received_at (consumer_name, received_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
--- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
+-- Messages that failed permanently. `status` is one of:
+--
+--   open        waits for an operator, and blocks copies of its message
+--   replayed    was queued again at replayed_at; another failure reopens it
+--   discarded   lost its message at discarded_at, and still blocks copies
+--   superseded  discarded too, but blocks nothing, because it or another entry with its id was replayed
+--
 -- `rerun`, here and in the messages table, names the rerun that the row belongs to, if any.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
--- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
+-- A discard replaces the message with `payload_hash`.
 -- `erased_at`, here, in the messages table and in the outbox, is when the payload, headers and error were emptied.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
@@ -42,6 +48,7 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     caused_by       VARBINARY(510),
     message_type    TEXT,
     handler         TEXT,
+    status          VARCHAR(16) NOT NULL DEFAULT 'open',
     reason          VARCHAR(255) NOT NULL,
     failure         TEXT NOT NULL,
     cause           VARBINARY(32),
@@ -59,8 +66,8 @@ CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     created_at      DATETIME(6),
     rerun           TEXT,
     replayed_by     TEXT,
-    KEY inbox_dead_letters_blocking (message_id(255), consumer_name, replayed_at),
-    KEY inbox_dead_letters_open (discarded_at, replayed_at),
+    KEY inbox_dead_letters_blocking (message_id(255), consumer_name, status),
+    KEY inbox_dead_letters_open (discarded_at, status),
     KEY inbox_dead_letters_replayed (erased_at, consumer_name, replayed_at),
     KEY inbox_dead_letters_discarded (consumer_name, discarded_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;

@@ -17,11 +17,17 @@ CREATE TABLE inbox_processed_messages (
 ) WITHOUT ROWID;
 CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (consumer_name, received_at);
 
--- Messages that failed permanently. An open dead letter stays until an operator replays or discards it.
+-- Messages that failed permanently. `status` is one of:
+--
+--   open        waits for an operator, and blocks copies of its message
+--   replayed    was queued again at replayed_at; another failure reopens it
+--   discarded   lost its message at discarded_at, and still blocks copies
+--   superseded  discarded too, but blocks nothing, because it or another entry with its id was replayed
+--
 -- `rerun`, here and in the messages table, names the rerun that the row belongs to, if any.
 -- `created_at`, here and in the messages table, is the message's creation time, if its consumer reads one.
 -- `tenant` is also part of `message_id`, but a dead letter may have no valid id.
--- A discard replaces the message with `payload_hash`. The row keeps blocking copies while `replayed_at` is NULL.
+-- A discard replaces the message with `payload_hash`.
 -- `erased_at`, here, in the messages table and in the outbox, is when the payload, headers and error were emptied.
 -- `cause` is a hash of the consumer, the reason, and the failure without its variable parts.
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
@@ -40,6 +46,7 @@ CREATE TABLE inbox_dead_letters (
     caused_by       TEXT,
     message_type    TEXT,
     handler         TEXT,
+    status          TEXT NOT NULL DEFAULT 'open',
     reason          TEXT NOT NULL,
     failure         TEXT NOT NULL,
     cause           TEXT,
@@ -58,10 +65,12 @@ CREATE TABLE inbox_dead_letters (
     rerun           TEXT,
     replayed_by     TEXT
 );
-CREATE INDEX inbox_dead_letters_blocking ON inbox_dead_letters (message_id, consumer_name) WHERE replayed_at IS NULL;
+CREATE INDEX inbox_dead_letters_blocking ON inbox_dead_letters (message_id, consumer_name)
+    WHERE status NOT IN ('replayed', 'superseded');
 CREATE INDEX inbox_dead_letters_all ON inbox_dead_letters (message_id);
--- Counts, lists and the purge use these. No lookup of a message states their conditions, or it could use them too.
-CREATE INDEX inbox_dead_letters_open ON inbox_dead_letters (id) WHERE COALESCE(replayed_at, discarded_at) IS NULL;
+-- Counts, lists and the purge use these. No lookup of a message states their conditions, or it could choose one
+-- that looks empty in stale statistics, and read all of it. That is why the first has a redundant second term.
+CREATE INDEX inbox_dead_letters_open ON inbox_dead_letters (id) WHERE status = 'open' AND discarded_at IS NULL;
 CREATE INDEX inbox_dead_letters_replayed ON inbox_dead_letters (consumer_name, replayed_at)
     WHERE replayed_at IS NOT NULL AND erased_at IS NULL;
 CREATE INDEX inbox_dead_letters_discarded ON inbox_dead_letters (consumer_name, discarded_at)

@@ -18,7 +18,7 @@ SELECT
     (SELECT attempts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
     (SELECT starts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
     EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = {id} AND consumer_name = {consumer}
-        AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
+        AND {is_blocking}),
     EXISTS (SELECT 1 FROM {messages} WHERE message_id = {id} AND consumer_name = {consumer}
         AND status IN ('waiting', 'pending', 'processing'));
 
@@ -29,7 +29,7 @@ SELECT
     (SELECT attempts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
     (SELECT starts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
     EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = {id} AND consumer_name = {consumer}
-        AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
+        AND {is_blocking}),
     1;
 
 -- name: existing

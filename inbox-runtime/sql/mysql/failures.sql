@@ -46,7 +46,7 @@ ON DUPLICATE KEY UPDATE
 
 -- name: dead_letter
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
--- failure. For a copy that was not tried, it is that the entry is not open.
+-- failure. For a copy that was not tried, it is that the entry was replayed or discarded.
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
@@ -56,9 +56,11 @@ VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)),
     $14, $15, $16, $17, $18)
 ON DUPLICATE KEY UPDATE
-    {dead_letters}.payload = IF(COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL,
+    {dead_letters}.payload = IF(
+        {reopens} AND COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL,
         VALUES(payload), {dead_letters}.payload),
-    {dead_letters}.headers = IF(COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL,
+    {dead_letters}.headers = IF(
+        {reopens} AND COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL,
         VALUES(headers), {dead_letters}.headers),
     {dead_letters}.reason = IF({reopens}, VALUES(reason), {dead_letters}.reason),
     {dead_letters}.failure = IF({reopens}, VALUES(failure), {dead_letters}.failure),
@@ -69,5 +71,7 @@ ON DUPLICATE KEY UPDATE
     {dead_letters}.attempts = IF({reopens}, GREATEST({dead_letters}.attempts, $9), {dead_letters}.attempts),
     {dead_letters}.last_failed_at = IF({reopens}, UTC_TIMESTAMP(6), {dead_letters}.last_failed_at),
     {dead_letters}.replayed_at = IF({reopens}, NULL, {dead_letters}.replayed_at),
-    {dead_letters}.erased_at = NULL,
-    {dead_letters}.discarded_at = NULL;
+    {dead_letters}.erased_at = IF({reopens}, NULL, {dead_letters}.erased_at),
+    {dead_letters}.discarded_at = IF({reopens}, NULL, {dead_letters}.discarded_at),
+    -- This comes last, because the server assigns from left to right, and {reopens} reads it.
+    {dead_letters}.status = IF({reopens}, 'open', {dead_letters}.status);

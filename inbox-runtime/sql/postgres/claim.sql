@@ -162,7 +162,7 @@ WHERE message_id = ANY ($1) AND consumer_name = $2
 UNION ALL
 SELECT message_id, 'dead', 0, 0 FROM {dead_letters}
 WHERE message_id = ANY ($1) AND consumer_name = $2
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
+    AND {is_blocking}
 UNION ALL
 SELECT message_id, 'parked', 0, 0 FROM {messages}
 WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status IN ('waiting', 'pending', 'processing');

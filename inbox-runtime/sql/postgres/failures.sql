@@ -59,7 +59,7 @@ WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
 
 -- name: dead_letter
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
--- failure. For a copy that was not tried, it is that the entry is not open.
+-- failure. For a copy that was not tried, it is that the entry was replayed or discarded.
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
@@ -84,5 +84,6 @@ ON CONFLICT (entry_key) DO UPDATE SET
     last_failed_at = statement_timestamp(),
     erased_at = NULL,
     discarded_at = NULL,
-    replayed_at = NULL
+    replayed_at = NULL,
+    status = 'open'
 WHERE {reopens};

@@ -8,7 +8,7 @@ WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL
 SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
+    AND {is_blocking}
 UNION ALL
 SELECT message_id, NULL, payload_hash FROM {processed}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);

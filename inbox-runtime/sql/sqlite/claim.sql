@@ -23,7 +23,7 @@ RETURNING {history}, message_id, (SELECT schema_version FROM pragma_schema_versi
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name),
 EXISTS (SELECT 1 FROM {dead_letters}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')),
+    AND {is_blocking}),
 EXISTS (SELECT 1 FROM {messages}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name
     AND status IN ('waiting', 'pending', 'processing'))

@@ -7,7 +7,7 @@ WHERE consumer_name = $1 AND message_id IN ({ids})
 UNION ALL
 SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id IN ({ids})
-    AND replayed_at IS NULL AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')
+    AND {is_blocking}
 UNION ALL
 SELECT message_id, NULL, payload_hash FROM {processed}
 WHERE consumer_name = $1 AND message_id IN ({ids});

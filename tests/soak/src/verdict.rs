@@ -297,7 +297,7 @@ async fn dead_letters<Db: SoakDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, Stri
     let sql = format!(
         "SELECT concat(COALESCE(consumer_name, ''), '|', COALESCE(message_id, ''), '|', \
          CASE WHEN failure LIKE '%the process died%' THEN '{KILLED}' ELSE reason END, '|', {}) \
-         FROM inbox_dead_letters WHERE replayed_at IS NULL",
+         FROM inbox_dead_letters WHERE status IN ('open', 'discarded')",
         Db::PAYLOAD_AS_TEXT
     );
     let rows = Db::texts(&sandbox.pool, &sql).await;

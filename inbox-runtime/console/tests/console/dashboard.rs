@@ -232,7 +232,7 @@ async fn an_action_changes_only_the_selected_rows_and_reports_those_that_are_gon
         .await;
     assert_eq!(
         sandbox
-            .count("inbox_dead_letters WHERE replayed_at IS NULL")
+            .count("inbox_dead_letters WHERE status = 'open'")
             .await,
         2
     );
@@ -412,7 +412,8 @@ mod slow {
         browser
             .sees("The audit log will show ada as the operator")
             .await;
-        let fails_again = "UPDATE inbox_dead_letters SET replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
+        let fails_again = "UPDATE inbox_dead_letters SET status = 'open', \
+            replayed_at = NULL, last_failed_at = now() WHERE message_id = 'bad-1'";
         incident.sandbox.run(fails_again).await;
         browser.click("Confirm", "").await;
         browser.sees("2 changed").await;
@@ -420,7 +421,7 @@ mod slow {
             .sandbox
             .until_count(
                 1,
-                "inbox_dead_letters WHERE replayed_at IS NULL AND message_id = 'bad-1'",
+                "inbox_dead_letters WHERE status = 'open' AND message_id = 'bad-1'",
             )
             .await;
         incident.running.stop().await;

@@ -359,7 +359,7 @@ on_each_database_tiered!(
         for (id, days) in [("bad-1", 8), ("bad-2", 6)] {
             let time = Db::in_seconds(-days * 86_400);
             let update = format!(
-                "UPDATE inbox_dead_letters SET replayed_at = {time} WHERE message_id = '{id}'"
+                "UPDATE inbox_dead_letters SET status = 'replayed', replayed_at = {time} WHERE message_id = '{id}'"
             );
             Db::run(pool, &update).await;
         }
@@ -374,7 +374,7 @@ on_each_database_tiered!(
         incident.sandbox.publish(order("bad-1"));
         incident
             .sandbox
-            .until_count(3, "inbox_dead_letters WHERE replayed_at IS NULL")
+            .until_count(3, "inbox_dead_letters WHERE status = 'open'")
             .await;
         incident.world.fix();
         inbox(url, &format!("dead-letters replay {id}"), 0).await;

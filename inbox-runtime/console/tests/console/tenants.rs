@@ -330,7 +330,7 @@ on_each_database_tiered!(
         changed(url, &format!("waiting dead-letter {}", unrouted().await)).await;
         assert_eq!(
             incident
-                .id("inbox_dead_letters WHERE tenant IS NULL AND replayed_at IS NULL")
+                .id("inbox_dead_letters WHERE tenant IS NULL AND status = 'open'")
                 .await,
             letter
         );

@@ -20,6 +20,7 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::{RowwiseSql, SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::startup::schema::{Catalog as _, check_tables};
+use crate::db::values::letter_status::IS_BLOCKING;
 
 /// Below this `max_allowed_packet`, a message is likely to be too large to store as a dead letter.
 const SMALL_PACKET: u64 = 16 * 1024 * 1024;
@@ -51,7 +52,7 @@ pub(super) async fn inspect(
     check_server(&settings, flavor, options, &mut findings);
     check_sessions(&settings, &mut findings);
     let names = TableNames::new::<MySql>(tables, &database);
-    let files = SqlFiles::new(SQL_FILES, &names);
+    let files = SqlFiles::new(SQL_FILES, &names).with("is_blocking", IS_BLOCKING);
     let statements = Statements {
         sql: MySqlSql::load(&files)?,
         shared_sql: SharedSql::load(&files)?,

@@ -12,11 +12,11 @@ use crate::db::database::Storage;
 use crate::db::driver::dialect::{Dialect, count_up_to};
 use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
-use crate::db::tables::dead_letters::ALL_OPEN_LETTERS;
 use crate::db::tables::outbox::{OutboxRows, OutboxSize};
 use crate::db::tables::reports::{Report, ReportRows};
 use crate::db::tables::stored::heads::{followers, select_retrying};
 use crate::db::tables::stored::{OldestRows, StoredRows};
+use crate::db::values::letter_status::ALL_OPEN_LETTERS;
 use crate::db::values::status::MessageStatus::{Pending, Processing, Stopped, Waiting};
 use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER};
 

@@ -8,12 +8,12 @@ use inbox_core::__internal::StoredId;
 use crate::db::driver::dialect::{Dialect, list};
 use crate::db::driver::query::{Query, Row, run};
 use crate::db::driver::table_names::TableNames;
-use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::tables::erase::{
     IS_NOT_ERASED, outbox_by_cause, outbox_tenants, with_local_messages,
 };
 use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
 use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, waiting_state};
+use crate::db::values::letter_status::{IS_CLOSED_LETTER, IS_DISCARDED};
 use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Processing, Stopped};
 use crate::db::values::status::OutboxStatus::Sent;
 use crate::db::values::status::{IS_OVER, IS_WAITING, MessageStatus};
@@ -208,7 +208,8 @@ impl<'c, Db: Dialect> Search<'c, Db> {
                 .await?;
         }
         self.messages(&format!("NOT ({IS_OVER})")).await?;
-        self.dead_letters(IS_OPEN_LETTER).await?;
+        self.dead_letters(&format!("NOT ({IS_CLOSED_LETTER})"))
+            .await?;
         self.outbox(&format!("status <> {Sent}")).await?;
         Ok(self.records)
     }
@@ -307,8 +308,9 @@ impl<'c, Db: Dialect> Search<'c, Db> {
     }
 
     async fn dead_letters(&mut self, condition: &str) -> sqlx::Result<()> {
-        let kind = "CASE WHEN discarded_at IS NOT NULL THEN 'discarded' \
-            WHEN replayed_at IS NULL THEN 'open' ELSE 'replayed' END";
+        let kind = &format!(
+            "CASE WHEN {IS_DISCARDED} THEN 'discarded' WHEN {IS_CLOSED_LETTER} THEN 'replayed' ELSE 'open' END"
+        );
         let time = "COALESCE(discarded_at, replayed_at, last_failed_at)";
         let select = Select {
             follows_causes: true,

@@ -20,6 +20,7 @@ use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::erase::{Erasable, ErasableRow, IS_NOT_ERASED};
 use crate::db::tables::reports::Report;
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
+use crate::db::values::letter_status::IS_CLOSED_LETTER;
 use crate::db::values::status::MessageStatus::Done;
 
 /// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
@@ -437,10 +438,11 @@ pub(in crate::db) fn is_in_scope<Db: Dialect>(
 /// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
 /// a consumer counts for every consumer, and an unfinished stored message protects its own row.
 pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
+    let is_not_closed = &*format!("NOT (letter.{IS_CLOSED_LETTER})");
     // A dead letter without a consumer is closed while its replay waits to be identified.
     // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
-        "letter.replayed_at IS NULL AND letter.discarded_at IS NULL OR (letter.consumer_name IS NULL AND 0 < ( \
+        "{is_not_closed} OR (letter.consumer_name IS NULL AND 0 < ( \
              SELECT count(*) FROM {messages} AS queued \
              WHERE {IS_REPLAY_OF_LETTER}))",
         messages = tables.messages,
@@ -451,14 +453,13 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
         // An operator can also run a done message or a replayed dead letter again, which must not repeat an external
         // call. The row of that dead letter stays forever, so it counts only until it has lost its payload.
         PurgeTarget::Steps => (
-            &*format!("{is_open_or_queued} OR letter.discarded_at IS NULL AND {IS_NOT_ERASED}"),
+            &*format!(
+                "{is_open_or_queued} OR letter.status = 'replayed' AND letter.{IS_NOT_ERASED}"
+            ),
             "",
         ),
         PurgeTarget::Claims | PurgeTarget::Discarded => (is_open_or_queued.as_str(), is_not_done),
-        _ => (
-            "letter.replayed_at IS NULL AND letter.discarded_at IS NULL",
-            is_not_done,
-        ),
+        _ => (is_not_closed, is_not_done),
     };
     // No row has an empty consumer. With `=` in place of that list, PostgreSQL 18 reads all messages to hash them.
     format!(

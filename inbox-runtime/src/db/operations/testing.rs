@@ -10,8 +10,8 @@ use crate::db::driver::dialect::{Dialect, age, list};
 use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{self, ClaimKey};
-use crate::db::tables::dead_letters::IS_BLOCKING;
 use crate::db::values::dead_letter::DeadLetterReason;
+use crate::db::values::letter_status::{IS_BLOCKING, IS_OPEN_LETTER};
 use crate::db::values::status::MessageStatus::Pending;
 
 /// The test kit's tables on one connection. Its methods need no transaction.
@@ -110,8 +110,8 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     pub(crate) async fn state(&mut self, key: ClaimKey<'_>) -> sqlx::Result<MessageState> {
         const KEY: &str = "WHERE message_id = $1 AND consumer_name = $2";
         let select = Query::<Db>::new(format!(
-            "SELECT (SELECT failure FROM {} {KEY} AND replayed_at IS NULL AND reason <> 'invalid_created_at' \
-             AND (discarded_at IS NULL OR {IS_BLOCKING}) ORDER BY id DESC LIMIT 1) AS dead_letter, \
+            "SELECT (SELECT failure FROM {} {KEY} AND reason <> 'invalid_created_at' \
+             AND ({IS_OPEN_LETTER} OR {IS_BLOCKING}) ORDER BY id DESC LIMIT 1) AS dead_letter, \
              (SELECT last_failure FROM {} {KEY} AND attempts > 0) AS last_failure",
             self.tables.dead_letters, self.tables.attempts,
         ));

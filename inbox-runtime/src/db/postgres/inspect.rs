@@ -20,6 +20,7 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::{SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::startup::schema::check_tables;
+use crate::db::values::letter_status::IS_BLOCKING;
 
 /// A worker's settings. The second makes the server cancel a running statement when its connection closes, and is
 /// missing on PostgreSQL 13 and Windows.
@@ -116,6 +117,7 @@ pub(super) async fn inspect(
     let citus_guard = format!(", set_config('{}', '{}', {is_local})", GUARD.0, GUARD.1);
     let unless_read_only = unless_read_only(options.behind_pooler, pool_value(READ_ONLY.0));
     let mut files = SqlFiles::new(SQL_FILES, &names)
+        .with("is_blocking", IS_BLOCKING)
         .with("unless_read_only", &unless_read_only)
         .with("role", &role)
         .with("is_local", &is_local)

@@ -10,6 +10,7 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::{RowwiseSql, SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::startup::schema::check_tables;
+use crate::db::values::letter_status::IS_BLOCKING;
 
 const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
 
@@ -47,7 +48,9 @@ pub(super) async fn inspect(
     let names = TableNames::new::<Sqlite>(tables, "main");
     // RETURNING can refer to the new row only by the unqualified table name.
     let new_claim = names.processed.split_once('.').map_or("", |(_, name)| name);
-    let files = SqlFiles::new(SQL_FILES, &names).with("new_claim", new_claim);
+    let files = SqlFiles::new(SQL_FILES, &names)
+        .with("is_blocking", IS_BLOCKING)
+        .with("new_claim", new_claim);
     Ok(Inspection {
         findings,
         statements: Arc::new(Statements {

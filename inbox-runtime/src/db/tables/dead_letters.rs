@@ -18,19 +18,11 @@ use crate::db::values::dead_letter::{
     StoredDeadLetter, cause,
 };
 use crate::db::values::failure_text::storable_id;
+use crate::db::values::letter_status::{
+    ALL_OPEN_LETTERS, IS_BLOCKING, IS_CLOSED_LETTER, IS_DISCARDED, IS_IN_FORCE, IS_OPEN_LETTER,
+};
 use crate::db::values::row_id::DeadLetterId;
 use crate::db::values::tenant::without_tenant;
-
-/// The condition that a dead letter waits for an operator.
-pub(in crate::db) const IS_OPEN_LETTER: &str = "replayed_at IS NULL AND discarded_at IS NULL";
-
-/// Like [`IS_OPEN_LETTER`], for a query that reads all of them. Only this form can use their partial index.
-pub(in crate::db) const ALL_OPEN_LETTERS: &str =
-    "replayed_at IS NULL AND discarded_at IS NULL AND COALESCE(replayed_at, discarded_at) IS NULL";
-
-/// The condition that an open or discarded dead letter keeps copies from running. The `sql` folder repeats it.
-pub(in crate::db) const IS_BLOCKING: &str = "replayed_at IS NULL \
-     AND reason NOT IN ('handler_committed', 'collision', 'invalid_created_at')";
 
 /// The table of dead letters on one connection. Changes run in the caller's transaction.
 pub(crate) struct DeadLetterRows<'c, Db: Dialect> {
@@ -72,10 +64,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         }
         let reopens = match existing {
             ExistingEntry::Reopen => "TRUE",
-            ExistingEntry::Leave => &format!(
-                "COALESCE({0}.replayed_at, {0}.discarded_at) IS NOT NULL",
-                self.table
-            ),
+            ExistingEntry::Leave => &format!("{}.{IS_CLOSED_LETTER}", self.table),
         };
         let insert = Db::sql(self.statements)
             .dead_letter
@@ -183,7 +172,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     /// Returns `true` if the message of `letter` already has an entry that was not replayed.
     pub(crate) async fn contains(self, letter: &DeadLetter<'_>) -> sqlx::Result<bool> {
         let (table, entry_key) = (self.table, letter.entry_key());
-        let select = format!("SELECT id FROM {table} WHERE entry_key = $1 AND replayed_at IS NULL");
+        let select = format!("SELECT id FROM {table} WHERE entry_key = $1 AND {IS_IN_FORCE}");
         let select = Query::<Db>::new(select).bytes(&entry_key).uncached();
         Ok(select.optional(self.conn).await?.is_some())
     }
@@ -316,7 +305,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         id: i64,
     ) -> sqlx::Result<Option<i64>> {
         let select = key.query::<Db>(format!(
-"SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND {IS_BLOCKING} AND discarded_at IS NULL \
+            "SELECT id FROM {} WHERE {BY_KEY} AND id <> $3 AND {IS_BLOCKING} AND NOT ({IS_DISCARDED}) \
              ORDER BY id LIMIT 1", self.table
         ));
         let row = select.integer(id).optional(self.conn).await?;
@@ -326,7 +315,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     /// Records that `by` has replayed an entry now.
     pub(crate) async fn mark_replayed(self, id: i64, by: &str) -> sqlx::Result<()> {
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET replayed_at = {}, replayed_by = $2, replays = replays + 1 WHERE id = $1",
+            "UPDATE {} SET status = 'replayed', replayed_at = {}, replayed_by = $2, replays = replays + 1 \
+             WHERE id = $1",
             self.table,
             Db::CURRENT_TIME
         ));
@@ -336,8 +326,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     /// Reopens an entry whose replay has not run. Returns `false` if the entry was discarded or erased.
     pub(in crate::db) async fn reopen(self, id: i64) -> sqlx::Result<bool> {
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET replayed_at = NULL, last_failed_at = {} \
-             WHERE id = $1 AND {IS_NOT_ERASED} AND discarded_at IS NULL",
+            "UPDATE {} SET status = 'open', replayed_at = NULL, last_failed_at = {} \
+             WHERE id = $1 AND {IS_NOT_ERASED} AND status IN ('open', 'replayed')",
             self.table,
             Db::CURRENT_TIME
         ));
@@ -365,11 +355,13 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
 
     /// Builds a query for the entries that match `filter`. `select` gets the text that follows FROM.
     fn search<'f>(&self, filter: &'f Filter, select: impl FnOnce(&str) -> String) -> Query<'f, Db> {
+        // The time lets the query use the purge's index, instead of reading the entries in every status.
+        let all_discarded = format!("{IS_DISCARDED} AND discarded_at IS NOT NULL");
         let mut conditions = String::from(match filter.state.unwrap_or_default() {
             DeadLetterState::Open => ALL_OPEN_LETTERS,
-            DeadLetterState::Replayed => "replayed_at IS NOT NULL AND discarded_at IS NULL",
-            DeadLetterState::All => "discarded_at IS NULL",
-            DeadLetterState::Discarded => "discarded_at IS NOT NULL",
+            DeadLetterState::Replayed => "status = 'replayed'",
+            DeadLetterState::All => "status IN ('open', 'replayed')",
+            DeadLetterState::Discarded => &all_discarded,
         });
         conditions += &filter.period::<Db>("last_failed_at");
         if let Some(time) = filter.as_of {
@@ -402,7 +394,8 @@ fn columns<Db: Dialect>() -> String {
     .map(as_micros::<Db>);
     format!(
         "id, source, consumer_name, message_id, tenant, message_type, handler, reason, failure, replayed_by, attempts, \
-         replays, rerun, recipients, length(payload) AS payload_bytes, \
+         replays, rerun, recipients, length(payload) AS payload_bytes, status, \
+         CASE WHEN {IS_OPEN_LETTER} THEN 1 WHEN {IS_CLOSED_LETTER} THEN 0 END AS is_open, \
          CASE WHEN {IS_NOT_ERASED} THEN 0 ELSE 1 END AS is_erased, {}",
         times.join(", "),
     )
@@ -419,6 +412,14 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         .filter(|_| reason != DeadLetterReason::InvalidId)
         .filter(|_| reason != DeadLetterReason::InvalidTenant)
         .and_then(|id| MessageId::from_stored(StoredId::from_encoded(id)).ok());
+    // No list has such an entry, but an operator can name its id in a replay or a discard.
+    let Some(is_open) = row.optional_integer("is_open")? else {
+        let status = row.text("status")?;
+        let text = format!(
+            "the dead letter has the unknown status {status:?}; use the release that wrote it"
+        );
+        return Err(sqlx::Error::Decode(text.into()));
+    };
     Ok(DeadLetterEntry {
         id: DeadLetterId(row.integer("id")?),
         source: row.text("source")?,
@@ -426,6 +427,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
         tenant,
         valid_id,
+        is_open: is_open == 1,
         message_type: row.optional_text("message_type")?,
         handler: row.optional_text("handler")?,
         reason,

@@ -1,19 +1,17 @@
 //! A discarded dead letter loses its message, but its row stays for as long as a claim would.
 //!
-//! To a claim, that row is a dead letter like any other: it blocks copies while `replayed_at` is NULL.
+//! To a claim, that row is a dead letter like any other: it blocks copies until a replay supersedes it.
 
 use inbox_core::__internal::PayloadHash;
 
 use super::claim::{BY_KEY, ClaimKey};
-use super::dead_letters::{DeadLetterRows, IS_BLOCKING, check_written};
+use super::dead_letters::{DeadLetterRows, check_written};
 use super::erase::IS_NOT_ERASED;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
 use crate::db::values::dead_letter::DeadLetter;
 use crate::db::values::failure_text::storable_id;
-
-/// COALESCE keeps a lookup away from the purge's index, which looks empty to the planner until the next ANALYZE.
-const IS_DISCARDED: &str = "COALESCE(discarded_at IS NOT NULL, FALSE)";
+use crate::db::values::letter_status::{IS_BLOCKING, IS_DISCARDED, IS_OPEN_LETTER};
 
 impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// Replaces the message of a locked entry with its hash.
@@ -22,8 +20,8 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         let select = Query::<Db>::new(format!("SELECT payload FROM {table} WHERE id = $1"));
         let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.bytes(0)?);
         let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, \
-             headers = '' WHERE id = $1"
+            "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, headers = '', \
+             status = CASE WHEN {IS_OPEN_LETTER} THEN 'discarded' ELSE 'superseded' END WHERE id = $1"
         ));
         let update = update.integer(id).bytes(hash.as_bytes()).bytes(b"");
         check_written(update.execute(self.conn).await?)
@@ -43,7 +41,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         // If an entry was replayed before its discard, this may be the replayed message, which is the only copy.
         let select = Query::<Db>::new(format!(
             "SELECT id FROM {} WHERE message_id = $1 AND {IS_DISCARDED} AND ( \
-                 entry_key = $3 AND (replayed_at IS NULL OR replayed_at = discarded_at) \
+                 entry_key = $3 AND replayed_at IS NULL \
                  OR consumer_name = $2 AND {IS_BLOCKING} \
                      AND (payload_hash = $4 OR NOT ({IS_NOT_ERASED}) OR {retries_vary})) LIMIT 1",
             self.table
@@ -64,7 +62,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// The replayed message holds back copies from now on, and later its claim or its dead letter does.
     pub(crate) async fn supersede_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         let update = key.query::<Db>(format!(
-            "UPDATE {} SET replayed_at = discarded_at WHERE {BY_KEY} AND {IS_DISCARDED} AND {IS_BLOCKING}",
+            "UPDATE {} SET status = 'superseded' WHERE {BY_KEY} AND {IS_DISCARDED} AND {IS_BLOCKING}",
             self.table
         ));
         update.execute(self.conn).await.map(drop)

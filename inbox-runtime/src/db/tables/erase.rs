@@ -11,6 +11,7 @@ use super::filter::Filter;
 use crate::db::driver::dialect::{Dialect, has_id, list};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
+use crate::db::values::letter_status::IS_CLOSED_LETTER;
 use crate::db::values::status::IS_OVER;
 use crate::db::values::status::OutboxStatus::Sent;
 
@@ -125,7 +126,7 @@ impl Erasable {
         let (changes, is_finished) = match self {
             Self::DeadLetters => (
                 &*format!("{emptied}, failure = '', cause = NULL"),
-                "COALESCE(replayed_at, discarded_at) IS NOT NULL",
+                IS_CLOSED_LETTER,
             ),
             Self::Messages => (&*format!("{emptied}, last_error = NULL"), IS_OVER),
             Self::Outbox => (

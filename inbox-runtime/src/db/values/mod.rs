@@ -4,6 +4,7 @@ pub(super) mod age;
 pub(super) mod content;
 pub(super) mod dead_letter;
 pub(super) mod failure_text;
+pub(super) mod letter_status;
 pub(super) mod local;
 pub(super) mod obstacle;
 pub(super) mod owner;

@@ -35,9 +35,10 @@ const OLD: &str = "
         SELECT n, 'c0', 'orders', '{}', '', 'done', now(), n % 1e5 FROM generate_series(1, 1e6) AS n;
     INSERT INTO inbox_dead_letters
         (entry_key, source, consumer_name, message_id, reason, failure, attempts, headers, payload, erased_at,
-            replayed_at)
+            replayed_at, status)
         SELECT n::text::bytea, 'orders', 'c0', 'dead-' || n, 'attempts_exhausted', '', 5,
-            '{}', '', CASE WHEN n <= 2e5 THEN now() END, CASE WHEN n <= 2e5 THEN now() - interval '1 year' END
+            '{}', '', CASE WHEN n <= 2e5 THEN now() END, CASE WHEN n <= 2e5 THEN now() - interval '1 year' END,
+            CASE WHEN n <= 2e5 THEN 'replayed' ELSE 'open' END
         FROM generate_series(1, 4e5) AS n;
     INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure, last_failed_at)
         SELECT 'dead-' || n, 'c0', 5, '', now() - n * interval '1 minute' FROM generate_series(2e5 + 1, 4e5) AS n";

@@ -158,7 +158,7 @@ async fn its_dead_letters_belong_to_its_consumer_and_are_replayed_only_there() {
     }
     sandbox.until_count(1, "ledger").await;
     // The message without an id is dead-lettered again.
-    let open = "inbox_dead_letters WHERE replayed_at IS NULL";
+    let open = "inbox_dead_letters WHERE status = 'open'";
     sandbox.until_count(1, open).await;
     running.stop().await;
     sandbox.assert_stored_once("m-1").await;

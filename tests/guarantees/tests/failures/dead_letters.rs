@@ -207,14 +207,16 @@ on_each_database_tiered!(
         let running = inbox.start().await;
         sandbox.deliver(order("m-1")).await;
         // Simulates a replay, which also deletes the counted failures.
-        let sql = "UPDATE inbox_dead_letters SET replayed_at = first_failed_at, attempts = 1, failure = 'old';
+        let sql = "UPDATE inbox_dead_letters SET status = 'replayed', \
+            replayed_at = first_failed_at, attempts = 1, failure = 'old';
              DELETE FROM inbox_attempts";
         sandbox.run(sql).await;
         sandbox.deliver(order("m-1")).await;
         running.stop().await;
         assert_eq!(entered.count(), 4, "a closed entry holds nothing back");
         assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"]);
-        let open = "SELECT count(*) FROM inbox_dead_letters WHERE replayed_at IS NULL AND attempts = 2 AND failure <> 'old'";
+        let open = "SELECT count(*) FROM inbox_dead_letters \
+            WHERE status = 'open' AND attempts = 2 AND failure <> 'old'";
         assert_eq!(sandbox.number(open).await, 1);
     }
 

@@ -597,11 +597,17 @@ on_each_database_tiered!(
                     let mut found = (0, 0, 0);
                     while !calm.load(Ordering::SeqCst) {
                         found.0 += Db::number(&pool, "SELECT count(*) FROM inbox_processed_messages c JOIN inbox_dead_letters d \
-                            ON d.message_id = c.message_id AND d.consumer_name = c.consumer_name WHERE d.replayed_at IS NULL").await;
+                            ON d.message_id = c.message_id AND d.consumer_name = c.consumer_name \
+                            WHERE d.status IN ('open', 'discarded')").await;
                         found.1 += Db::number(&pool, "SELECT count(*) FROM inbox_processed_messages c JOIN inbox_messages m \
                             ON m.message_id = c.message_id AND m.consumer_name = c.consumer_name WHERE m.status = 'pending'").await;
-                        found.2 += Db::number(&pool, "SELECT count(*) FROM inbox_dead_letters d JOIN inbox_messages m \
-                            ON m.message_id = d.message_id AND m.consumer_name = d.consumer_name WHERE m.status = 'pending' AND d.replayed_at IS NULL").await;
+                        found.2 += Db::number(
+                            &pool,
+                            "SELECT count(*) FROM inbox_dead_letters d JOIN inbox_messages m \
+                            ON m.message_id = d.message_id AND m.consumer_name = d.consumer_name \
+                                WHERE m.status = 'pending' AND d.status IN ('open', 'discarded')",
+                        )
+                        .await;
                     }
                     found
                 })
@@ -853,7 +859,7 @@ macro_rules! locks {
         impl Locks for $db {
             async fn reopen(pool: &sqlx::Pool<Self>) -> sqlx::Transaction<'static, Self> {
                 let mut tx = pool.begin().await.unwrap();
-                sqlx::query("UPDATE inbox_dead_letters SET replayed_at = NULL")
+                sqlx::query("UPDATE inbox_dead_letters SET status = 'open', replayed_at = NULL")
                     .execute(&mut *tx)
                     .await
                     .unwrap();
@@ -883,7 +889,7 @@ where
     // Simulates a replay that was queued and leased.
     sandbox
         .run(&format!(
-            "UPDATE inbox_dead_letters SET replayed_at = {}",
+            "UPDATE inbox_dead_letters SET status = 'replayed', replayed_at = {}",
             H::Db::in_seconds(0)
         ))
         .await;

@@ -79,7 +79,7 @@ on_each_database!(
                 .poll_interval(Duration::from_millis(50))
                 .start()
                 .await;
-            let open = || sandbox.count("inbox_dead_letters WHERE replayed_at IS NULL");
+            let open = || sandbox.count("inbox_dead_letters WHERE status = 'open'");
             // The second copy of `exhausted` is not flagged as a redelivery, and would succeed if it ran.
             for _ in 0..2 {
                 for (id, letters) in [("rejected", 1), ("exhausted", 2)] {

@@ -183,7 +183,7 @@ impl<Db: TestDatabase> System<Db> {
              UNION ALL SELECT concat_ws(' ', COALESCE(consumer_name, recipients), message_id, 'letter',
                  CASE WHEN consumer_name IS NULL THEN 'unrouted' END,
                  CASE WHEN discarded_at IS NOT NULL THEN 'discarded' END,
-                 CASE WHEN replayed_at IS NULL THEN reason END), 0 FROM inbox_dead_letters
+                 CASE WHEN status IN ('open', 'discarded') THEN reason END), 0 FROM inbox_dead_letters
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, status, {due}), 0 FROM inbox_messages
                  WHERE status NOT IN ('done', 'dead') OR claimed_at IS NOT NULL"
         );

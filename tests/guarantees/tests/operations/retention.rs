@@ -563,7 +563,12 @@ on_each_database!(
         claims(pool, "behind", 25, "4000000 - n").await;
         claims(pool, "closed", 3, "4500000").await;
         dead_letter(pool, "billing", "closed-1").await;
-        Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id = 'closed-1'").await;
+        Db::run(
+            pool,
+            "UPDATE inbox_dead_letters SET status = 'replayed', \
+            replayed_at = first_failed_at WHERE message_id = 'closed-1'",
+        )
+        .await;
         stored(pool, "billing", "closed-2", "done").await;
         dead_letter(pool, "shipping", "closed-3").await;
         stored(pool, "shipping", "closed-3", "pending").await;
@@ -585,7 +590,12 @@ on_each_database!(
         assert_eq!(ids(pool, "inbox_messages").await, waiting);
 
         // Closes all but two of the entries that needed a claim.
-        Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id <> 'needed-1'").await;
+        Db::run(
+            pool,
+            "UPDATE inbox_dead_letters SET status = 'replayed', \
+            replayed_at = first_failed_at WHERE message_id <> 'needed-1'",
+        )
+        .await;
         Db::run(
             pool,
             "DELETE FROM inbox_messages WHERE message_id <> 'needed-16'",
@@ -614,7 +624,7 @@ on_each_database!(
         dead_letter(pool, "", "old-1").await;
         Db::run(
             pool,
-            "UPDATE inbox_dead_letters SET replayed_at = first_failed_at",
+            "UPDATE inbox_dead_letters SET status = 'replayed', replayed_at = first_failed_at",
         )
         .await;
         stored(pool, "billing", "replay", "pending").await;
@@ -628,7 +638,7 @@ on_each_database!(
         let long_ago = Db::in_seconds(-5_000_000);
         Db::run(
             pool,
-            &format!("UPDATE inbox_dead_letters SET discarded_at = {long_ago} WHERE id = 2"),
+            &format!("UPDATE inbox_dead_letters SET status = 'discarded', discarded_at = {long_ago} WHERE id = 2"),
         )
         .await;
         admin
@@ -693,7 +703,12 @@ on_each_database!(
         dead_letter(pool, "billing", "dead").await;
         dead_letter(pool, "billing", "closed").await;
         stored(pool, "billing", "parked", "pending").await;
-        Db::run(pool, "UPDATE inbox_dead_letters SET replayed_at = first_failed_at WHERE message_id = 'closed'").await;
+        Db::run(
+            pool,
+            "UPDATE inbox_dead_letters SET status = 'replayed', \
+            replayed_at = first_failed_at WHERE message_id = 'closed'",
+        )
+        .await;
         let running = sandbox
             .inbox_on(pool.clone())
             .serve(charge::handler())

@@ -164,8 +164,8 @@ mod postgres_only {
     const FILLED: [(&str, &str); 3] = [
         (
             "inbox_dead_letters",
-            "(entry_key, source, reason, failure, attempts, headers, payload, replayed_at) \
-             SELECT n::text::bytea, 'orders', 'rejected', '', 1, '', '', now()",
+            "(entry_key, source, reason, failure, attempts, headers, payload, replayed_at, status) \
+             SELECT n::text::bytea, 'orders', 'rejected', '', 1, '', '', now(), 'replayed'",
         ),
         (
             "inbox_messages",

@@ -711,7 +711,7 @@ mod deploys {
             replay_all(sandbox).await;
             running.stop().await;
             assert_eq!(sorted_ledger(sandbox).await, ["both", "neither"]);
-            let open = "inbox_dead_letters WHERE replayed_at IS NULL AND reason = 'invalid_tenant'";
+            let open = "inbox_dead_letters WHERE status = 'open' AND reason = 'invalid_tenant'";
             assert_eq!(sandbox.count(open).await, 2);
         }
 
@@ -766,7 +766,7 @@ mod deploys {
             assert_eq!(sandbox.ledger().await, [""; 0]);
             assert_eq!(
                 sandbox
-                    .count("inbox_dead_letters WHERE replayed_at IS NULL")
+                    .count("inbox_dead_letters WHERE status = 'open'")
                     .await,
                 1
             );

@@ -348,7 +348,7 @@ on_each_database_tiered!(
         producer
             .sandbox
             .run(&format!(
-                "UPDATE inbox_dead_letters SET replayed_at = {}",
+                "UPDATE inbox_dead_letters SET status = 'replayed', replayed_at = {}",
                 Db::in_seconds(-60)
             ))
             .await;

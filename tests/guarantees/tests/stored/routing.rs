@@ -483,7 +483,7 @@ async fn a_row_keeps_its_type_when_its_transform_fails() {
     assert_eq!(
         fleet
             .sandbox
-            .count("inbox_dead_letters WHERE replayed_at IS NULL")
+            .count("inbox_dead_letters WHERE status = 'open'")
             .await,
         0
     );

@@ -218,7 +218,7 @@ async fn drain(
     produced: i64,
     verdict: &mut Verdict,
 ) -> usize {
-    const MISSED: &str = "SELECT id FROM inbox_dead_letters WHERE reason = 'late' AND replayed_at IS NULL \
+    const MISSED: &str = "SELECT id FROM inbox_dead_letters WHERE reason = 'late' AND status = 'open' \
         AND NOT EXISTS (SELECT FROM ledger WHERE account = consumer_name AND msg_id = message_id)";
     let left = format!(
         "SELECT {produced} * {} - (SELECT count(DISTINCT (account, amount)) FROM ledger) \

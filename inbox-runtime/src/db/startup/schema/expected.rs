@@ -84,6 +84,7 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
             ("tenant", Id(MAX_ID_BYTES), Sometimes),
             ("message_type", NOTE, Sometimes),
             ("handler", NAME, Sometimes),
+            ("status", Text(10), ByDefault("'open'")),
             ("reason", Text(32), Always),
             ("failure", NOTE, Always),
             ("cause", Id(12), Sometimes),

@@ -9,8 +9,9 @@ use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
-use crate::db::tables::dead_letters::{DeadLetterRows, IS_OPEN_LETTER};
+use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
+use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::status::MessageStatus;
 use crate::db::values::status::MessageStatus::{Dead, Done, Stopped, Waiting};
 

@@ -6,10 +6,10 @@ use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::time_literal;
 use crate::db::driver::query::Query;
-use crate::db::tables::dead_letters::IS_OPEN_LETTER;
 use crate::db::values::dead_letter::DeadLetterReason::{
     Collision, EscapedWrites, HandlerCommitted, Late,
 };
+use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::periods::Periods;
 use crate::db::values::status::IS_OPEN;
 

@@ -77,13 +77,15 @@ pub struct DeadLetterEntry {
     /// The id and tenant under which the message is claimed, if they are valid.
     #[serde(skip)]
     pub(in crate::db) valid_id: Option<MessageId>,
+    #[serde(skip)]
+    pub(in crate::db) is_open: bool,
 }
 
 impl DeadLetterEntry {
     /// Returns `true` if the entry has not been replayed or discarded, or failed again after a replay.
     #[must_use]
     pub const fn is_open(&self) -> bool {
-        self.replayed_at.is_none() && self.discarded_at.is_none()
+        self.is_open
     }
 }
 

@@ -194,7 +194,7 @@ in_each_layout!(
         assert_eq!(
             timeline
                 .sandbox
-                .count("inbox_dead_letters WHERE replayed_at IS NULL")
+                .count("inbox_dead_letters WHERE status = 'open'")
                 .await,
             0
         );

@@ -36,9 +36,9 @@ const FINISHED: &[&str] = &[
     "inbox_messages (message_id, consumer_name, source, headers, payload, status, done_at, ordering_key, is_retry)
      SELECT 'done-' || n, 'billing', 'orders', '{}', '', 'done', {recent}, 'key-' || n, 0",
     "inbox_outbox (message_id, destination, payload, status, sent_at) SELECT 'm-' || n, 'x', '', 'sent', {recent}",
-    "{letters}, replayed_at, erased_at) SELECT {letter erased}, '', {expired}, {expired}",
-    "{letters}, replayed_at) SELECT {letter replayed}, '{}', {recent}",
-    "{letters}, discarded_at) SELECT {letter discarded}, '', {recent}",
+    "{letters}, replayed_at, erased_at, status) SELECT {letter erased}, '', {expired}, {expired}, 'replayed'",
+    "{letters}, replayed_at, status) SELECT {letter replayed}, '{}', {recent}, 'replayed'",
+    "{letters}, discarded_at, status) SELECT {letter discarded}, '', {recent}, 'discarded'",
     // These are kept, because their dead letters can be replayed again. If the first purge deleted them, the second
     // would read their dead index entries on PostgreSQL, which looks like a scan.
     "inbox_steps (message_id, consumer_name, step, leased_by, leased_until, written_at)
