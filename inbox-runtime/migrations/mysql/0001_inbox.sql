@@ -95,6 +95,7 @@ CREATE TABLE IF NOT EXISTS inbox_attempts (
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
 --
+-- `status` has no CHECK constraint, because a later version could not add a status without rebuilding the table.
 -- `is_stored` is 1 for a message in stored mode, whose row stays when it is finished. It is 0 for a parked or replayed
 -- one, whose row is then deleted, unless its handler is in stored mode.
 -- `claimed_at`, `claimed_by` and `claim_token` describe the lease. A finished row keeps `claimed_at` until its ordering
@@ -113,8 +114,7 @@ CREATE TABLE IF NOT EXISTS inbox_messages (
     consumer_name   VARBINARY(255) NOT NULL,
     message_id      VARBINARY(255),
     source          TEXT NOT NULL,
-    status          VARCHAR(16) NOT NULL DEFAULT 'pending'
-                    CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
+    status          VARCHAR(16) NOT NULL DEFAULT 'pending',
     headers         LONGTEXT NOT NULL,
     payload         LONGBLOB NOT NULL,
     erased_at       DATETIME(6),

@@ -99,6 +99,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
 --
+-- `status` has no CHECK constraint, because a later version could not add a status without rebuilding the table.
 -- `is_stored` is 1 for a message in stored mode, whose row stays when it is finished. It is 0 for a parked or replayed
 -- one, whose row is then deleted, unless its handler is in stored mode.
 -- `claimed_at`, `claimed_by` and `claim_token` describe the lease. A finished row keeps `claimed_at` until its ordering
@@ -117,8 +118,7 @@ CREATE TABLE inbox_messages (
     consumer_name   TEXT NOT NULL,
     message_id      TEXT,
     source          TEXT NOT NULL,
-    status          TEXT NOT NULL DEFAULT 'pending'
-                    CHECK (status IN ('waiting', 'pending', 'processing', 'done', 'dead', 'stopped')),
+    status          TEXT NOT NULL DEFAULT 'pending',
     headers         TEXT NOT NULL,
     payload         BLOB NOT NULL,
     erased_at       TEXT,

@@ -14,13 +14,14 @@ VALUES {rows};
 
 -- name: history
 -- Finds the failed attempts, the blocking dead letter and the parked copy of a claimed message.
+-- A row with a later version's status counts as parked, or a copy would run the message that it holds back.
 SELECT
     (SELECT attempts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
     (SELECT starts FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}),
     EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id = {id} AND consumer_name = {consumer}
         AND {is_blocking}),
     EXISTS (SELECT 1 FROM {messages} WHERE message_id = {id} AND consumer_name = {consumer}
-        AND status IN ('waiting', 'pending', 'processing'));
+        AND status NOT IN ('done', 'dead', 'stopped'));
 
 -- name: leased_history
 -- Like `history`, for a message that was leased from the database and so is known to have a row. At SERIALIZABLE,

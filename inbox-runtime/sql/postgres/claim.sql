@@ -156,6 +156,7 @@ SELECT
 -- Finds the failed attempts and blocking dead letters of the messages $1 of the consumer $2, and their parked copies if
 -- $3. It is not part of the claim, because the claim may have waited for the transaction that stored the dead letter,
 -- and only a new snapshot shows it.
+-- A row with a later version's status counts as parked, or a copy would run the message that it holds back.
 PREPARE {name} (text[], text, boolean) AS
 SELECT message_id, 'counted', attempts, starts FROM {attempts}
 WHERE message_id = ANY ($1) AND consumer_name = $2
@@ -165,7 +166,7 @@ WHERE message_id = ANY ($1) AND consumer_name = $2
     AND {is_blocking}
 UNION ALL
 SELECT message_id, 'parked', 0, 0 FROM {messages}
-WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status IN ('waiting', 'pending', 'processing');
+WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status NOT IN ('done', 'dead', 'stopped');
 
 -- name: existing
 -- Confirms duplicates. Returns the id, the payload hash and the age in microseconds of each claim that exists.

@@ -29,6 +29,8 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
     (extract(epoch FROM created_at) * 1000000)::bigint AS created_at_micros
 FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
+    -- A row with a later version's status may have a due time too. COALESCE keeps the scan on the index of due times.
+    AND COALESCE(status, '') IN ('scheduled', 'waiting')
 ORDER BY next_attempt_at {direction} LIMIT {limit};
 
 -- name: take_blocked

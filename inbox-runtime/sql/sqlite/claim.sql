@@ -17,6 +17,7 @@ RETURNING {history}, message_id, (SELECT schema_version FROM pragma_schema_versi
 -- name: history
 -- Finds the failed attempts, the blocking dead letter and the parked copy of a claimed message. With a single writer
 -- nothing races, so this can be part of the claim. {new_claim} is the name of the claims table without its schema.
+-- A row with a later version's status counts as parked, or a copy would run the message that it holds back.
 (SELECT attempts FROM {attempts}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name),
 (SELECT starts FROM {attempts}
@@ -26,7 +27,7 @@ EXISTS (SELECT 1 FROM {dead_letters}
     AND {is_blocking}),
 EXISTS (SELECT 1 FROM {messages}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name
-    AND status IN ('waiting', 'pending', 'processing'))
+    AND status NOT IN ('done', 'dead', 'stopped'))
 
 -- name: existing
 -- Confirms duplicates.

@@ -43,7 +43,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     is_retry = 1,
     lost_leases = 0,
     status = 'pending'
-WHERE NOT ({messages}.status IN ('waiting', 'pending', 'processing'));
+WHERE {messages}.status IN ('done', 'dead', 'stopped');
 
 -- name: dead_letter
 -- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new

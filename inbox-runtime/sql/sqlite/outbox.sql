@@ -4,7 +4,8 @@
 -- name: take_pending
 -- Reads the oldest new messages, with payloads of up to {small} bytes. One is ready unless its ordering key is blocked.
 -- {except} is empty, or a condition that skips the messages for the broker.
--- The status is a range so that only the index on (status, id) has this order.
+-- The status is a range so that only the index on (status, id) has this order. With `=`, the planner can choose the
+-- primary key and read the sent rows first. `!` sorts before every character of a name, so no other status is in range.
 SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {small} THEN payload END AS small, attempts,
     CAST((unixepoch('subsec') - unixepoch(unroutable_since, 'auto', 'subsec')) * 1e6 AS INTEGER) AS unroutable_for,
     length(payload) AS bytes, blocked_key,
@@ -12,7 +13,7 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
         THEN 1 ELSE 0 END AS is_ready, tenant, is_local, caused_by, message_id, message_type,
     CAST(round(unixepoch(created_at, 'auto', 'subsec') * 1e3) AS INTEGER) * 1000 AS created_at_micros
 FROM {outbox} AS taken
-WHERE status BETWEEN 'pending' AND 'pendings' AND status <> 'sent' {except}
+WHERE status BETWEEN 'pending' AND 'pending!' AND status <> 'sent' {except}
 ORDER BY status, id LIMIT {limit};
 
 -- name: take_due
@@ -25,6 +26,8 @@ SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {sma
 FROM {outbox} AS taken
 WHERE next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
     AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE {except}
+    -- A row with a later version's status may have a due time too. COALESCE keeps the scan on the index of due times.
+    AND COALESCE(status, '') IN ('scheduled', 'waiting')
 ORDER BY next_attempt_at {direction} LIMIT {limit};
 
 -- name: take_blocked

@@ -39,7 +39,7 @@ impl Storing for MySql {
             let select = |key| select_head(rows.table, &consumer, &binary(key));
             let selects = Vec::from_iter(keys.iter().map(select)).join("; ");
             for first in all_rows::<Self>(rows.conn, selects).await? {
-                if MessageStatus::read(&first)? == Waiting {
+                if MessageStatus::read(&first)? == Some(Waiting) {
                     heads.push(first.integer(0)?);
                 }
             }

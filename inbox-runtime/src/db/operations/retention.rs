@@ -22,6 +22,7 @@ use crate::db::tables::reports::Report;
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::values::letter_status::IS_CLOSED_LETTER;
 use crate::db::values::status::MessageStatus::Done;
+use crate::db::values::status::OutboxStatus;
 
 /// How long a batch waits for a lock. This is short, because the purge has the lowest priority.
 pub(in crate::db) const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -263,7 +264,8 @@ impl PurgeTarget {
     /// Lists the [key](Self::key), and the other columns that [`is_needed`] reads.
     pub(in crate::db) fn columns(self) -> String {
         match self {
-            Self::Discarded => "id, message_id, consumer_name".to_owned(),
+            Self::Discarded => "id, message_id, consumer_name, status".to_owned(),
+            Self::Sent => "id, status".to_owned(),
             _ => self.key().join(", "),
         }
     }
@@ -364,7 +366,8 @@ pub(in crate::db) async fn erase_expired<Db: Dialect>(
 ) -> sqlx::Result<Purged> {
     let (table, time) = batch.expiry.rows.table_and_time(tables);
     let select = Query::<Db>::new(format!(
-        "SELECT id, message_id, NULL AS consumer FROM {table} WHERE {} AND {time} < {} ORDER BY {time} LIMIT $3",
+        "SELECT id, message_id, NULL AS consumer FROM {table} WHERE {} AND {time} < {} AND {IS_CLOSED_LETTER} \
+         ORDER BY {time} LIMIT $3",
         is_in_scope::<Db>(batch, tables),
         time_literal::<Db>(batch.cutoff),
     ));
@@ -436,7 +439,8 @@ pub(in crate::db) fn is_in_scope<Db: Dialect>(
 }
 
 /// Returns the condition that an open dead letter or an unfinished message still needs the row `old`. An entry without
-/// a consumer counts for every consumer, and an unfinished stored message protects its own row.
+/// a consumer counts for every consumer, and an unfinished stored message protects its own row. A status from a later
+/// version counts as unfinished, however old the row is.
 pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
     let is_not_closed = &*format!("NOT (letter.{IS_CLOSED_LETTER})");
     // A dead letter without a consumer is closed while its replay waits to be identified.
@@ -449,7 +453,8 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
     );
     let is_not_done = &*format!("AND waiting.status <> {Done}");
     let (is_open, is_unfinished) = match rows {
-        PurgeTarget::Sent | PurgeTarget::Replayed => return "FALSE".to_owned(),
+        PurgeTarget::Sent => return format!("(old.status <> {})", OutboxStatus::Sent),
+        PurgeTarget::Replayed => return "FALSE".to_owned(),
         // An operator can also run a done message or a replayed dead letter again, which must not repeat an external
         // call. The row of that dead letter stays forever, so it counts only until it has lost its payload.
         PurgeTarget::Steps => (
@@ -461,9 +466,14 @@ pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String
         PurgeTarget::Claims | PurgeTarget::Discarded => (is_open_or_queued.as_str(), is_not_done),
         _ => (is_not_closed, is_not_done),
     };
+    // An entry without a message id does not find itself among the dead letters below.
+    let is_unknown = match rows {
+        PurgeTarget::Discarded => &format!("NOT (old.{IS_CLOSED_LETTER}) OR "),
+        _ => "",
+    };
     // No row has an empty consumer. With `=` in place of that list, PostgreSQL 18 reads all messages to hash them.
     format!(
-        "(EXISTS (SELECT 1 FROM {dead_letters} AS letter \
+        "({is_unknown}EXISTS (SELECT 1 FROM {dead_letters} AS letter \
              WHERE letter.message_id = old.message_id AND ({is_open}) \
              AND COALESCE(letter.consumer_name, old.consumer_name) = old.consumer_name) \
          OR EXISTS (SELECT 1 FROM {messages} AS waiting \

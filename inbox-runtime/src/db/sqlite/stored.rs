@@ -33,7 +33,7 @@ impl Storing for Sqlite {
         for key in keys {
             let select = Query::<Self>::new(select_head(rows.table, "$1", "$2"));
             if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await?
-                && MessageStatus::read(&first)? == Waiting
+                && MessageStatus::read(&first)? == Some(Waiting)
             {
                 heads.push(first.integer(0)?);
             }

@@ -69,12 +69,10 @@ impl MessageStatus {
         Self::ALL.into_iter().find(|it| it.as_str() == name)
     }
 
-    /// Reads the column `status`.
-    pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
-        let name = row.text("status")?;
-        let unknown =
-            || sqlx::Error::Decode(format!("a message has the unknown status {name:?}").into());
-        Self::parse(&name).ok_or_else(unknown)
+    /// Reads the column `status`. Returns `None` for a later version's status, whose row must be left alone. An error
+    /// would also fail the other messages that are stored or advanced in the same transaction.
+    pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Option<Self>> {
+        Ok(Self::parse(&row.text("status")?))
     }
 }
 
@@ -110,11 +108,11 @@ impl OutboxStatus {
     /// Returns the condition and the ORDER BY clause for the unsent rows with this status, oldest first.
     ///
     /// The condition is a range so that only the status index has this order. A primary key scan would read all sent
-    /// rows first.
+    /// rows first. `!` sorts before every character of a name, so a later `pending_review` is not in the range.
     pub(in crate::db) fn oldest_first(self, and: &str) -> String {
         let (name, sent) = (self.as_str(), Self::Sent);
         format!(
-            "status BETWEEN {self} AND '{name}s' AND status <> {sent} {and} ORDER BY status, id"
+            "status BETWEEN {self} AND '{name}!' AND status <> {sent} {and} ORDER BY status, id"
         )
     }
 }
@@ -143,18 +141,5 @@ mod tests {
         assert!(by_name.is_sorted_by_key(rank), "{by_name:?}");
         let first_head = by_name.into_iter().find(|it| rank(it) > 0).unwrap();
         assert_eq!(IS_NOT_OVER, format!("status >= {first_head}"));
-    }
-
-    #[test]
-    fn the_constraints_of_the_migrations_allow_every_status_and_no_other() {
-        for migration in [
-            include_str!("../../../migrations/mysql/0001_inbox.sql"),
-            include_str!("../../../migrations/sqlite/0001_inbox.sql"),
-        ] {
-            let (_, rest) = migration.split_once("CHECK (status IN (").unwrap();
-            let mut allowed = Vec::from_iter(rest.split(')').next().unwrap().split(", "));
-            allowed.sort_unstable();
-            assert_eq!(allowed, MessageStatus::ALL.map(|it| it.to_string()));
-        }
     }
 }

@@ -76,6 +76,16 @@ on_each_database_tiered!(
         Ok(())
     }
 
+    #[inbox_handler(consumer = "billing")]
+    async fn inline(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
     fn process(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
         let inbox = sandbox.inbox_on(sandbox.lazy_pool(10)).fast_polls();
         inbox.relay(ELSEWHERE.clone())
@@ -199,6 +209,50 @@ on_each_database_tiered!(
                 error.contains("version 3 or later, but this release has version 1"),
                 "{error}"
             );
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_row_with_an_unknown_status_is_never_run_or_purged() {
+        let sandbox = Db::fresh(4).await;
+        let old = Db::in_seconds(-5_000_000);
+        let rows = format!(
+            "INSERT INTO inbox_messages
+                 (consumer_name, message_id, source, headers, payload, status, next_attempt_at, done_at, ordering_key)
+             VALUES ('billing', 'held', 'orders', '', '', 'pending_review', {old}, {old}, 'a');
+             INSERT INTO inbox_outbox (message_id, destination, payload, status, next_attempt_at, sent_at)
+             VALUES ('held', 'charges', '', 'pending_review', {old}, {old}),
+                 ('due', 'charges', '', 'scheduled', {old}, NULL);
+             INSERT INTO inbox_dead_letters (entry_key, consumer_name, message_id, source, reason, failure, attempts,
+                 headers, payload, status, replayed_at, discarded_at)
+             VALUES ('a', 'billing', NULL, 'orders', 'rejected', '', 1, '', '', 'pending_review', {old}, {old}),
+                 ('b', 'billing', 'dead', 'orders', 'rejected', '', 1, '', '', 'pending_review', {old}, NULL)"
+        );
+        sandbox.run(&rows).await;
+        let running = process(&sandbox).register(stored::handler()).start().await;
+        for (id, key) in [("held", "a"), ("behind", "a"), ("dead", "b"), ("m-1", "c")] {
+            sandbox.deliver(keyed(id, key)).await;
+        }
+        sandbox
+            .until_count(
+                2,
+                "inbox_outbox WHERE status = 'sent' AND message_id <> 'held'",
+            )
+            .await;
+        running.stop().await;
+        let running = process(&sandbox).register(inline::handler()).start().await;
+        sandbox.broker.publish_redelivered("orders", order("held"));
+        sandbox.until_acked().await;
+        running.stop().await;
+
+        purge(&sandbox).await;
+        let letters = sandbox.admin().await.dead_letters();
+        letters.discard(2, "ada").await.unwrap_err();
+        assert_eq!(sandbox.ledger().await, ["m-1"]);
+        for (table, count) in [("messages", 1), ("outbox", 1), ("dead_letters", 2)] {
+            let kept =
+                format!("inbox_{table} WHERE status = 'pending_review' AND erased_at IS NULL");
+            assert_eq!(sandbox.count(&kept).await, count, "{table}");
         }
     }
 );

@@ -12,7 +12,7 @@ use crate::db::driver::dialect::{Dialect, as_micros, has_id};
 use crate::db::driver::query::{Query, Row, changed};
 use crate::db::tables::filter::Filter;
 use crate::db::values::row_id::OutboxId;
-use crate::db::values::status::OutboxStatus::{Dead, Sent, Waiting};
+use crate::db::values::status::OutboxStatus::{Dead, Scheduled, Waiting};
 use crate::db::values::tenant::without_tenant;
 
 /// An unsent outbox message, without its payload.
@@ -124,8 +124,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             "status = CASE WHEN status = {Dead} THEN {Waiting} ELSE status END, next_attempt_at = {}",
             Db::CURRENT_TIME
         );
-        let waits =
-            &format!("status = {Dead} OR (status <> {Sent} AND next_attempt_at IS NOT NULL)");
+        let waits = &format!(
+            "status = {Dead} OR (status IN ({Scheduled}, {Waiting}) AND next_attempt_at IS NOT NULL)"
+        );
         let rows = format!(
             "{} AND resent_at IS NULL AND ({waits})",
             has_id(ids.iter().copied())
@@ -165,8 +166,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             return Ok(true);
         }
         let from = format!(
-            "{} WHERE id = {id} AND sent_at IS NULL AND resent_at IS NULL",
-            self.table
+            "{} WHERE {} AND resent_at IS NULL",
+            self.table,
+            unsent(vec![id])
         );
         let select = Query::<Db>::new(format!("SELECT blocked_key FROM {from}")).uncached();
         let Some(row) = select.optional(self.conn).await? else {

@@ -9,7 +9,7 @@ use crate::db::driver::dialect::{Dialect, has_id, id_list};
 use crate::db::driver::query::{Query, changed, run};
 use crate::db::driver::templates::SharedSql;
 use crate::db::values::failure_text::FailureText;
-use crate::db::values::status::OutboxStatus::Sent;
+use crate::db::values::status::OutboxStatus::{Dead, Pending, Resending, Scheduled, Waiting};
 
 /// The result of one attempt to send a message.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -178,8 +178,11 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 }
 
-/// Returns the condition for these rows, unless another relay has already sent them. `record_sent_unblocked` in
-/// the SQL files explains the COALESCE.
+/// Returns the condition for these rows, unless another relay has already sent them, or their status is unknown.
+/// `record_sent_unblocked` in the SQL files explains the COALESCE.
 pub(super) fn unsent(rows: Vec<i64>) -> String {
-    format!("{} AND COALESCE(status, '') <> {Sent}", has_id(rows))
+    format!(
+        "{} AND COALESCE(status, '') IN ({Pending}, {Scheduled}, {Waiting}, {Dead}, {Resending})",
+        has_id(rows)
+    )
 }

@@ -188,6 +188,8 @@ fn was_sent<Db: Dialect>(filter: &Filter) -> String {
         ),
         None => "COALESCE(first_sent_at, sent_at) IS NOT NULL".to_owned(),
     };
+    // A later version may have given a sent row a status that forbids sending it again.
+    condition += &format!(" AND COALESCE(status, '') IN ({Sent}, {Resending}, {Dead})");
     if let Some(since) = filter.since {
         let since = time_literal::<Db>(since);
         condition += &format!(" AND (sent_at IS NULL OR COALESCE(resent_at, sent_at) >= {since})");

@@ -3,7 +3,7 @@
 use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, Row, changed};
-use crate::db::values::status::OutboxStatus::{self, Waiting};
+use crate::db::values::status::OutboxStatus::{self, Scheduled, Waiting};
 
 /// The number of ordering keys that one statement reads. SQLite allows at most 500 SELECTs in a UNION.
 const KEYS_PER_QUERY: usize = 64;
@@ -126,7 +126,9 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     }
 }
 
-/// Returns the condition that a scheduled or failed row is due.
+/// Returns the condition that a scheduled or failed row is due. It must agree with `take_due`, or the relay would
+/// start round after round for a row that it never takes.
 pub(super) fn is_due<Db: Dialect>() -> String {
-    Db::is_reached("next_attempt_at", Db::CURRENT_TIME)
+    let is_reached = Db::is_reached("next_attempt_at", Db::CURRENT_TIME);
+    format!("{is_reached} AND COALESCE(status, '') IN ({Scheduled}, {Waiting})")
 }

@@ -28,7 +28,7 @@ pub(crate) enum Requeued {
 
 struct Locked {
     id: i64,
-    status: MessageStatus,
+    status: Option<MessageStatus>,
     ordering_key: Option<String>,
 }
 
@@ -62,8 +62,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
         let row = self.lock_row(key).await?;
         let requeued = match row.as_ref().map(|row| row.status) {
-            None | Some(Dead | Stopped) => Requeued::New,
-            Some(Done) => Requeued::WasDone,
+            None | Some(Some(Dead | Stopped)) => Requeued::New,
+            Some(Some(Done)) => Requeued::WasDone,
             Some(_) => return Ok(Requeued::AlreadyQueued),
         };
         let dequeued = row.and_then(|row| Some((row.id, row.ordering_key?)));
@@ -102,7 +102,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// becomes done again instead.
     pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         if let Some(row) = self.lock_row(key).await?
-            && matches!(row.status, Dead | Stopped)
+            && matches!(row.status, Some(Dead | Stopped))
             && self.open_letter(key).await?.is_none()
         {
             if !self.restore_done(row.id, key).await? {

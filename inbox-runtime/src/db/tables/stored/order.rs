@@ -97,7 +97,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         for key in BTreeSet::from_iter(keys.iter().copied()) {
             let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
             if let Some(first) = first.id(consumer).id(key).optional(self.conn).await?
-                && MessageStatus::read(&first)? == Pending
+                && MessageStatus::read(&first)? == Some(Pending)
             {
                 let head = format!("{} AND status = {Pending}", has_id([first.integer(0)?]));
                 self.update(&format!("status = {Waiting}"), &head).await?;

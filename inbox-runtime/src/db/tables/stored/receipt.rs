@@ -112,10 +112,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
                     .differs_from(hash.as_deref()),
             });
             let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|copies| StoredCopy {
-                is_dead: copies.iter().any(|(status, _)| *status == Dead),
+                is_dead: copies.iter().any(|(status, _)| *status == Some(Dead)),
                 has_other_payload: copies.iter().all(|(status, payload)| {
                     let may_be_erased =
-                        *status == Done && payload.as_ref().is_some_and(Vec::is_empty);
+                        *status == Some(Done) && payload.as_ref().is_some_and(Vec::is_empty);
                     !may_be_erased && payload.as_deref() != Some(&content.original.payload[..])
                 }),
             }));
