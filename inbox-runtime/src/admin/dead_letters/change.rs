@@ -376,6 +376,11 @@ async fn risk_of_repeating<Db: InboxDatabase>(
             "it arrived after the retention, so a copy may have been processed and forgotten",
         ));
     }
+    if entry.reason == DeadLetterReason::Unknown {
+        return Ok(Some(
+            "a later version gave it a reason that this one does not know, so it may have taken effect",
+        ));
+    }
     if entry.reason == DeadLetterReason::EscapedWrites {
         return Ok(Some(
             "its handler wrote outside the transaction, so some or all of its writes may already exist",

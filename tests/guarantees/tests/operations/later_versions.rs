@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Admin, Filter, WaitingState};
+use inbox_runtime::admin::{Admin, AdminError, Filter, WaitingState};
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
@@ -254,5 +254,32 @@ on_each_database_tiered!(
                 format!("inbox_{table} WHERE status = 'pending_review' AND erased_at IS NULL");
             assert_eq!(sandbox.count(&kept).await, count, "{table}");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unknown_reason_blocks_copies_and_needs_force() {
+        let sandbox = Db::fresh(4).await;
+        // The stored handler dead-letters a message without a key.
+        let running = process(&sandbox).register(stored::handler()).start().await;
+        sandbox.deliver(order("m-1")).await;
+        running.stop().await;
+        sandbox
+            .run("UPDATE inbox_dead_letters SET reason = 'half_applied'")
+            .await;
+
+        let running = process(&sandbox).register(inline::handler()).start().await;
+        sandbox.deliver(order("m-1")).await;
+        assert_eq!(sandbox.ledger_total().await, 0);
+        assert_eq!(sandbox.dead_letters().await, ["half_applied"]);
+        let letters = sandbox.admin().await.dead_letters();
+        let refused = letters.replay(1, "ada").await;
+        assert!(
+            matches!(refused, Err(AdminError::NeedsForce { .. })),
+            "{refused:?}"
+        );
+        letters.force_replay(1, "ada").await.unwrap();
+        sandbox.until_count(1, "ledger").await;
+        running.stop().await;
+        sandbox.assert_stored_once("m-1").await;
     }
 );

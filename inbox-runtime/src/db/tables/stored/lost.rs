@@ -4,10 +4,10 @@
 
 use super::rows::StoredRows;
 use crate::db::database::Storing;
-use crate::db::driver::dialect::time_literal;
+use crate::db::driver::dialect::{list, time_literal};
 use crate::db::driver::query::Query;
 use crate::db::values::dead_letter::DeadLetterReason::{
-    Collision, EscapedWrites, HandlerCommitted, Late,
+    self, Collision, EscapedWrites, HandlerCommitted, Late,
 };
 use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::periods::Periods;
@@ -35,9 +35,12 @@ impl<Db: Storing> StoredRows<'_, Db> {
             "consumer_name = $1 AND rerun IS NULL AND ({})",
             is_inside.join(" OR ")
         );
+        // These need force already, and so does a reason from a later version, which must not be overwritten.
+        let kept = [Late, Collision, HandlerCommitted, EscapedWrites];
+        let reasons = DeadLetterReason::ALL.iter().filter(|it| !kept.contains(it));
+        let reasons = list(reasons, |reason| format!("'{reason}'"));
         let update = Query::<Db>::new(format!(
-            "UPDATE {} SET reason = '{Late}' WHERE {is_affected} AND {IS_OPEN_LETTER} \
-             AND reason NOT IN ('{Late}', '{Collision}', '{HandlerCommitted}', '{EscapedWrites}')",
+            "UPDATE {} SET reason = '{Late}' WHERE {is_affected} AND {IS_OPEN_LETTER} AND reason IN ({reasons})",
             Db::table_names(self.statements).dead_letters,
         ));
         update.id(consumer).uncached().execute(self.conn).await?;

@@ -50,7 +50,8 @@ pub enum DeadLetterReason {
     Late,
     /// An operator [dead-lettered](crate::admin::Messages::dead_letter) the message while it was waiting.
     Canceled,
-    /// A newer version wrote a reason that this version does not know.
+    /// A newer version wrote a reason that this version does not know. The entry blocks copies of its message, and only
+    /// a forced replay runs it.
     Unknown,
 }
 
