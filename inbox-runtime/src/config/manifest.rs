@@ -28,6 +28,7 @@ impl<Db: InboxDatabase> Config<Db> {
                     needs_key: spec.order_by.is_some() && spec.is_stored(),
                     dead_letters_collisions: self.settings.dead_letter_collisions,
                     tenant_header: self.tenant_header(),
+                    ..LocalOptions::default()
                 };
                 own.add_types(spec.on, &options);
                 own.ignored.clone_from(&self.ignored);

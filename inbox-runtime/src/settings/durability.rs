@@ -1,6 +1,6 @@
 //! How far a commit must have spread before the inbox acts on it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::db::Standbys;
 use crate::one_or_many::OneOrMany;
@@ -48,7 +48,11 @@ impl Durability {
     /// ```
     pub const fn standbys(count: usize) -> Self {
         let names = BTreeSet::new();
-        Self(Some(Standbys { count, names }))
+        Self(Some(Standbys {
+            count,
+            names,
+            unknown: BTreeMap::new(),
+        }))
     }
 
     /// Also waits until all of these physical standbys have flushed the commit. PostgreSQL only.
@@ -63,7 +67,11 @@ impl Durability {
     /// ```
     pub fn named_standbys<Form>(names: impl OneOrMany<String, Form>) -> Self {
         let names = names.into_vec().into_iter().collect();
-        Self(Some(Standbys { count: 0, names }))
+        Self(Some(Standbys {
+            count: 0,
+            names,
+            unknown: BTreeMap::new(),
+        }))
     }
 
     pub(crate) const fn has_standbys(&self) -> bool {

@@ -70,7 +70,7 @@ impl<'c, Db: Dialect> RelayRows<'c, Db> {
         let brokers = serde_json::Value::from(row.brokers).to_string();
         let destinations =
             (!row.destinations.is_empty()).then(|| serde_json::json!(row.destinations).to_string());
-        let standbys = (!row.standbys.is_empty()).then(|| row.standbys.to_json());
+        let standbys = (row.standbys != Standbys::default()).then(|| row.standbys.to_json());
         Query::<Db>::new(format!(
             "UPDATE {table} SET brokers = $1, sent_retention_secs = $2, standbys = $3, destinations = $4 WHERE id = 1"
         ))

@@ -11,15 +11,18 @@ use indexmap::IndexMap;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{ColumnIndex, Row};
 use crate::db::values::owner::Owner;
+use crate::db::values::unknown::UnknownFields;
 
 /// The standbys of each record that has any.
 pub(crate) type RecordedStandbys = IndexMap<Owner, Standbys>;
 
 /// Requires at least `count` standbys, including all of `names`. The default requires none.
-#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Standbys {
     pub(crate) count: usize,
     pub(crate) names: BTreeSet<String>,
+    #[serde(flatten)]
+    pub(crate) unknown: UnknownFields,
 }
 
 impl Standbys {
@@ -31,6 +34,7 @@ impl Standbys {
     pub(crate) fn union(mut self, other: &Self) -> Self {
         self.count = self.count.max(other.count);
         self.names.extend(other.names.iter().cloned());
+        self.unknown.extend(other.unknown.clone());
         self
     }
 
@@ -63,7 +67,7 @@ impl Standbys {
     }
 
     pub(in crate::db) fn to_json(&self) -> String {
-        serde_json::json!({ "count": self.count, "names": self.names }).to_string()
+        serde_json::json!(self).to_string()
     }
 }
 
@@ -85,7 +89,11 @@ mod tests {
 
     fn required(count: usize, names: &[&str]) -> Standbys {
         let names = names.iter().map(ToString::to_string).collect();
-        Standbys { count, names }
+        Standbys {
+            count,
+            names,
+            ..Standbys::default()
+        }
     }
 
     #[test]

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::unknown::UnknownFields;
+
 /// Stands for every type. No handler's `on` can contain it.
 pub(in crate::db) const ANY: &str = "*";
 
@@ -26,6 +28,8 @@ pub(crate) struct LocalSubscription {
     /// The types that the consumer's inbox drops if no handler takes them.
     pub(crate) ignored: BTreeSet<String>,
     pub(crate) has_created_at: bool,
+    #[serde(flatten)]
+    unknown: UnknownFields,
 }
 
 /// The options of the handler that takes a type, and of its inbox.
@@ -39,6 +43,8 @@ pub(crate) struct LocalOptions {
     pub(crate) dead_letters_collisions: bool,
     /// The header in which the inbox reads the tenants of a broker's messages.
     pub(crate) tenant_header: Option<String>,
+    #[serde(flatten)]
+    pub(crate) unknown: UnknownFields,
 }
 
 impl LocalSubscription {
@@ -56,7 +62,10 @@ impl LocalSubscription {
     pub(crate) fn replace_options(&mut self, own: &Self) {
         for (name, recorded) in &mut self.types {
             if let Some(options) = own.options(Some(name)) {
-                recorded.clone_from(options);
+                *recorded = LocalOptions {
+                    unknown: std::mem::take(&mut recorded.unknown),
+                    ..options.clone()
+                };
             }
         }
         self.has_created_at = own.has_created_at;

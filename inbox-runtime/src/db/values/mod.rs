@@ -13,4 +13,5 @@ pub(super) mod row_id;
 pub(super) mod status;
 pub(super) mod tenant;
 pub(super) mod unidentified;
+pub(super) mod unknown;
 pub(super) mod waiting_state;
