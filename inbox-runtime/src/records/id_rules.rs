@@ -1,7 +1,7 @@
 //! Decides whether a consumer's id rules may start, given the rules that are recorded for it.
 //!
 //! The record is a JSON array. It holds each rule that has started, and the fingerprint of each change that was
-//! accepted. Items and fields from a later version are preserved.
+//! accepted. Items and fields from a later version are preserved, and a rule with such a field is another rule.
 //!
 //! An operator's acceptance keeps the old rules, so that a rollback can start. The builder's acceptance replaces them,
 //! because no message has an id under them.
@@ -9,7 +9,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use serde::Deserialize as _;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -51,8 +50,9 @@ impl ConsumerRow {
     /// Parses the recorded id rules. Returns `None` if the record is not valid.
     pub(crate) fn routing_entries(&self) -> Option<BTreeSet<RoutingEntry>> {
         let items = self.items()?;
-        let parsed = items.iter().map(RoutingEntry::deserialize);
-        Some(parsed.filter_map(Result::ok).collect())
+        // Skipping a rule whose form has changed would make its consumer look new, and any rule could start.
+        let rules = items.iter().filter(|item| item.get("consumer").is_some());
+        rules.map(RoutingEntry::from_record).collect()
     }
 
     /// Returns the change that must be accepted before a process with these rules may start.
@@ -95,7 +95,7 @@ impl ConsumerRow {
     pub(crate) fn replace_id_rules(&mut self, change: &IdChange, configured: &Rules) {
         let mut items = self.items().unwrap_or_default();
         let is_replaced = |entry| change.recorded.contains(&entry);
-        items.retain(|item| !RoutingEntry::deserialize(item).is_ok_and(is_replaced));
+        items.retain(|item| !RoutingEntry::from_record(item).is_some_and(is_replaced));
         // An operator's acceptance would let the replaced rules start again.
         items.retain(|item| item.get("accepted").is_none());
         items.push(json!({ "replaced": change.of_change }));
@@ -119,7 +119,8 @@ impl ConsumerRow {
     }
 
     fn append_missing(&mut self, rules: &Rules) {
-        let recorded = self.routing_entries().unwrap_or_default();
+        let items = self.items().unwrap_or_default();
+        let recorded = Rules::from_iter(items.iter().filter_map(RoutingEntry::from_record));
         for entry in rules.difference(&recorded) {
             self.append(json!(entry));
         }
@@ -370,10 +371,19 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_later_version_are_preserved() {
-        let later = r#"[{"consumer":"billing","source":"eu","id":"a","region":"header:t"}]"#;
-        let mut row = row(later.to_owned());
-        row.add_id_rules(&rules("eu * a, us * a us"));
-        assert!(row.id_rules.contains("header:t") && row.id_rules.contains(r#""us""#));
+    fn a_rule_of_a_later_version_is_a_change_and_is_preserved() {
+        for later in [
+            json!({ "consumer": "billing", "source": "eu", "id": "a", "region": "header:t" }),
+            json!({ "consumer": "billing", "source": "eu", "id": ["a"] }),
+            json!({ "consumer": "billing", "source": ["eu"], "id": "a" }),
+        ] {
+            let (mut row, configured) = (row(json!([later]).to_string()), rules("eu * a"));
+            assert!(row.id_change(&configured).is_some(), "{later}");
+            row.accept_id_rules(&fingerprint(&configured));
+            row.add_id_rules(&configured);
+            row.add_id_rules(&configured);
+            let items = row.items().unwrap();
+            assert_eq!((&items[0], items.len()), (&later, 3));
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The routing table: which consumer takes which messages, and how it identifies them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
@@ -64,6 +65,10 @@ pub(crate) struct IdRule {
     /// The place of the tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     tenant: Option<String>,
+    /// The parts that a later version has recorded, as JSON. They may have gone into its ids, so such a rule equals
+    /// none of ours. Otherwise, a rollback would miss that version's claims and run its messages again.
+    #[serde(skip)]
+    unknown: BTreeMap<String, String>,
 }
 
 impl IdRule {
@@ -82,6 +87,7 @@ impl IdRule {
                 created_at,
                 transform: false,
                 tenant: None,
+                unknown: BTreeMap::new(),
             };
         }
         let places = spec
@@ -94,6 +100,7 @@ impl IdRule {
             created_at,
             transform: source.format.has_transform(),
             tenant: tenant.map(Place::to_string),
+            unknown: BTreeMap::new(),
         }
     }
 }
@@ -119,6 +126,20 @@ pub(crate) struct RoutingEntry {
 }
 
 impl RoutingEntry {
+    /// Parses an item of a consumer's record, including the parts that this version does not know.
+    pub(crate) fn from_record(item: &serde_json::Value) -> Option<Self> {
+        let mut entry = Self::deserialize(item).ok()?;
+        let known = serde_json::json!(entry);
+        if let Some(rule) = &mut entry.id_rule {
+            for (name, value) in item.as_object()? {
+                if known.get(name).is_none() && !value.is_null() {
+                    rule.unknown.insert(name.clone(), value.to_string());
+                }
+            }
+        }
+        Some(entry)
+    }
+
     /// Returns `true` if messages get a creation time.
     pub(crate) fn has_created_at(&self) -> bool {
         self.id_rule
@@ -175,6 +196,7 @@ impl fmt::Display for RoutingEntry {
             created_at,
             transform,
             tenant,
+            unknown,
         }) = &self.id_rule
         {
             write!(f, " id={}", Value(id))?;
@@ -189,6 +211,9 @@ impl fmt::Display for RoutingEntry {
             }
             if let Some(from) = created_at {
                 write!(f, " created_at={}", Value(from))?;
+            }
+            for (name, json) in unknown {
+                write!(f, " {}={json}", Value(name))?;
             }
         }
         Ok(())

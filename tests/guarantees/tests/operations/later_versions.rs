@@ -317,4 +317,18 @@ on_each_database_tiered!(
             assert_eq!(recorded["types"]["*"]["is_ordered"], is_ordered);
         }
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_id_rule_with_an_unknown_part_is_a_changed_rule() {
+        let sandbox = Db::fresh(4).await;
+        let build = || process(&sandbox).register(inline::handler()).build();
+        build().await.unwrap();
+        let later = r#"UPDATE inbox_consumers SET id_rules = replace(id_rules, '"id":', '"fold_case":true,"id":')"#;
+        sandbox.run(later).await;
+        let error = build().await.unwrap_err().to_string();
+        assert!(
+            error.contains("have changed") && error.contains("fold_case=true"),
+            "{error}"
+        );
+    }
 );
