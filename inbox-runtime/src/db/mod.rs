@@ -3,9 +3,10 @@
 //! | folder | holds |
 //! |---|---|
 //! | `postgres/`, `mysql/`, `sqlite/` | what differs between the databases, in a file for each subject |
+//! | `admin/` | the lists, searches and actions that only `Admin` uses, behind its feature |
 //! | `startup/` | migrations, the checks of tables and settings, and the trial claim |
 //! | `worker/` | a worker's [`Session`], through which the stages of a delivery reach the database |
-//! | `operations/` | work that spans the tables: the purge, searches, counts and statistics |
+//! | `operations/` | work that spans the tables: the purge, counts and statistics |
 //! | `tables/` | the rows of each table, and the SQL that all databases share |
 //! | `values/` | what several tables store, such as a message's content or a failure's text |
 //! | `driver/` | building, sending and reading SQL |
@@ -27,6 +28,8 @@
     allow(dead_code, unused_imports, unused_macros)
 )]
 
+#[cfg(feature = "admin")]
+mod admin;
 mod database;
 mod driver;
 #[cfg(feature = "mysql")]
@@ -41,19 +44,32 @@ mod tables;
 mod values;
 mod worker;
 
+#[cfg(feature = "admin")]
+pub(crate) use admin::{
+    address::{address, read_server_name},
+    audit::AuditRows,
+    dead::Requeued,
+    find::{Search, existing_ids},
+    scan::{RowKey, Scan},
+};
+#[cfg(feature = "admin")]
+pub use admin::{
+    audit::AuditEntry,
+    blocked::BlockedKey,
+    find::{MessageRecord, RecordKind},
+    outbox::OutboxEntry,
+    reassign::{ReassignReport, Reassignment},
+    replay::{ReplayRecord, ReplayRequest},
+    scan::StoredEntry,
+    waiting::{StoredMessage, WaitingEntry},
+};
 pub use database::InboxDatabase;
 pub use driver::begin::Begin;
 pub(crate) use driver::begin::IDLE_MARGIN;
 pub(crate) use driver::guard::ConnectionGuard;
 pub(crate) use driver::query::{Uncached, without_statement_cache};
-#[cfg(feature = "admin")]
-pub(crate) use operations::address::{address, read_server_name};
 pub use operations::counts::Unfinished;
 pub(crate) use operations::counts::{RowCounts, StoredBacklog, Tally};
-#[cfg(feature = "admin")]
-pub use operations::find::{MessageRecord, RecordKind};
-#[cfg(feature = "admin")]
-pub(crate) use operations::find::{Search, existing_ids};
 pub(crate) use operations::retention::{
     Bookmark, Bookmarks, Expiry, PurgeBatch, PurgePosition, Purged, oldest_rows, read_expiries,
 };
@@ -64,10 +80,6 @@ pub(crate) use startup::inspect::{Finding, InspectOptions, Inspection, Severity}
 pub use startup::migrate::MigrationError;
 pub(crate) use startup::migrate::migrations;
 pub(crate) use startup::trial::trial_claim;
-#[cfg(feature = "admin")]
-pub use tables::audit::AuditEntry;
-#[cfg(feature = "admin")]
-pub(crate) use tables::audit::AuditRows;
 pub(crate) use tables::claim::{AttemptCounts, ExistingClaim, FoundClaim, StoredAs};
 pub use tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup};
 pub(crate) use tables::consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
@@ -75,8 +87,6 @@ pub(crate) use tables::dead_letters::DeadLetterRows;
 pub(crate) use tables::erase::Erasable;
 pub use tables::filter::{DeadLetterState, Filter};
 pub(crate) use tables::namespace::{create_namespace, read_namespace};
-#[cfg(feature = "admin")]
-pub use tables::outbox::OutboxEntry;
 pub(crate) use tables::outbox::{
     OutboxKind, OutboxMessage, OutboxPoll, OutboxPosition, OutboxRows, PublishOutcome,
     ResendPosition, Round,
@@ -89,16 +99,10 @@ pub(crate) use tables::relay::{RelayRow, RelayRows};
 pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
 pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
-#[cfg(feature = "admin")]
-pub use tables::stored::{BlockedKey, ReassignReport, Reassignment, ReplayRecord, ReplayRequest};
 pub(crate) use tables::stored::{
     Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
     StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
-#[cfg(feature = "admin")]
-pub(crate) use tables::stored::{Requeued, RowKey, Scan};
-#[cfg(feature = "admin")]
-pub use tables::stored::{StoredEntry, StoredMessage, WaitingEntry};
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::content::Content;
 pub(crate) use values::content::Received;

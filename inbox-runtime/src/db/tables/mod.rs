@@ -3,8 +3,6 @@
 //! `stored/` and `outbox/` build on the files here. `filter`, `erase`, `position` and `standbys` serve several tables.
 
 pub(super) mod attempts;
-#[cfg(feature = "admin")]
-pub(super) mod audit;
 pub(super) mod claim;
 pub(super) mod consumers;
 pub(super) mod dead_letters;

@@ -9,17 +9,13 @@
 //!
 //! Rows that an operator sends again follow the rules in `resend.rs` instead.
 
-#[cfg(feature = "admin")]
-mod operator;
-mod plain;
+pub(in crate::db) mod plain;
 mod poll;
-mod record;
+pub(in crate::db) mod record;
 mod resend;
-mod rows;
+pub(in crate::db) mod rows;
 mod take;
 
-#[cfg(feature = "admin")]
-pub use operator::OutboxEntry;
 pub use poll::OutboxSize;
 pub(crate) use poll::{OutboxPoll, OutboxPosition};
 pub(crate) use record::PublishOutcome;

@@ -11,7 +11,10 @@ use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Row;
 
 /// Returns the message in a row, even if it is [malformed](problem).
-pub(super) fn envelope<Db: Dialect>(row: &Row<Db>, payload: Vec<u8>) -> sqlx::Result<Envelope> {
+pub(in crate::db) fn envelope<Db: Dialect>(
+    row: &Row<Db>,
+    payload: Vec<u8>,
+) -> sqlx::Result<Envelope> {
     let mut envelope = Envelope::new(payload).id(row.text("message_id")?);
     envelope.key = row.optional_text("ordering_key")?;
     envelope.message_type = row.optional_text("message_type")?;

@@ -180,7 +180,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
 /// Returns the condition for these rows, unless another relay has already sent them, or their status is unknown.
 /// `record_sent_unblocked` in the SQL files explains the COALESCE.
-pub(super) fn unsent(rows: Vec<i64>) -> String {
+pub(in crate::db) fn unsent(rows: Vec<i64>) -> String {
     format!(
         "{} AND COALESCE(status, '') IN ({Pending}, {Scheduled}, {Waiting}, {Dead}, {Resending})",
         has_id(rows)

@@ -118,7 +118,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 
     /// Continues the resends of the dead rows among `ids`, and returns their number.
-    pub(super) async fn retry_resends(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
+    pub(in crate::db) async fn retry_resends(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
         let ids = has_id(ids.iter().copied());
         let rows = format!("{ids} AND status = {Dead} AND resent_at IS NOT NULL");
         self.update(&format!("status = {Resending}"), &rows).await

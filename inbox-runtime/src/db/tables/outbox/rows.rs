@@ -39,7 +39,7 @@ pub enum OutboxState {
 }
 
 impl OutboxState {
-    pub(super) const fn status(self) -> OutboxStatus {
+    pub(in crate::db) const fn status(self) -> OutboxStatus {
         match self {
             Self::Pending => OutboxStatus::Pending,
             Self::Scheduled => OutboxStatus::Scheduled,
@@ -52,9 +52,9 @@ impl OutboxState {
 
 /// The outbox table. Methods run in the open transaction unless they say otherwise.
 pub(crate) struct OutboxRows<'c, Db: Dialect> {
-    pub(super) conn: &'c mut Db::Connection,
+    pub(in crate::db) conn: &'c mut Db::Connection,
     pub(super) statements: &'c Db::Statements,
-    pub(super) table: &'c str,
+    pub(in crate::db) table: &'c str,
     /// Empty, or the condition for the rows that a relay takes.
     pub(super) scope: &'static str,
 }
@@ -101,7 +101,7 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     }
 
     /// Makes the first row of each key's queue due if it has no due time. Returns `true` if any row changed.
-    pub(super) async fn advance(&mut self, keys: &[&str]) -> sqlx::Result<bool> {
+    pub(in crate::db) async fn advance(&mut self, keys: &[&str]) -> sqlx::Result<bool> {
         let table = self.table;
         let first = |key: &str| {
             format!(
@@ -120,7 +120,11 @@ impl<'c, Db: Dialect> OutboxRows<'c, Db> {
     }
 
     /// Applies `changes` to the rows that meet `condition`, and returns their number.
-    pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
+    pub(in crate::db) async fn update(
+        &mut self,
+        changes: &str,
+        condition: &str,
+    ) -> sqlx::Result<usize> {
         let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
         changed::<Db>(self.conn, update).await
     }

@@ -10,7 +10,7 @@ use crate::db::values::status::MessageStatus::{Pending, Processing, Stopped, Wai
 use crate::db::values::status::{IS_CLAIMED, IS_NOT_OVER};
 
 /// The number of retries to search for heads, which is the cap of every count.
-pub(super) const MAX_RETRIES: u64 = OutboxSize::MAX_COUNT;
+pub(in crate::db) const MAX_RETRIES: u64 = OutboxSize::MAX_COUNT;
 
 /// Returns the expression for when the message in the outer row `head` first failed, or NULL if it has not.
 fn failed_since(tables: &TableNames) -> String {
@@ -54,8 +54,7 @@ pub(in crate::db) fn select_retrying(tables: &TableNames, conditions: &str, limi
 }
 
 /// Returns the condition that the key of a waiting row is blocked.
-#[cfg_attr(not(feature = "admin"), allow(dead_code))]
-pub(super) fn is_blocked<Db: Dialect>(tables: &TableNames) -> String {
+pub(in crate::db) fn is_blocked<Db: Dialect>(tables: &TableNames) -> String {
     let table = &tables.messages;
     // To find the head of a row, MySQL would read and sort all rows of its key.
     if !Db::HAS_PARTIAL_INDEXES {

@@ -42,14 +42,14 @@ impl Identified {
 
 impl RowKind {
     /// Returns the columns that [`read`](Self::read) needs. The statements that lease rows repeat them.
-    pub(super) fn columns<Db: Dialect>() -> String {
+    pub(in crate::db) fn columns<Db: Dialect>() -> String {
         format!(
             "id, message_id, ordering_key, rerun, {}, is_stored, origin, origin_id, recipients, declined_by",
             as_micros::<Db>("created_at")
         )
     }
 
-    pub(super) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+    pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         let Some(id) = row.optional_text("message_id")? else {
             let (message, recipients) = (Unidentified::read(row)?, Recipients::read(row)?);
             return Ok(match recipients.is_empty() {

@@ -21,7 +21,7 @@ use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{self, Pending, Processing};
 
 /// Returns the assignments that clear a lease.
-pub(super) fn released() -> String {
+pub(in crate::db) fn released() -> String {
     format!("status = {Pending}, claimed_at = NULL, claimed_by = NULL, claim_token = NULL")
 }
 

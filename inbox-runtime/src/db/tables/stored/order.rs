@@ -93,7 +93,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     /// Like [`advance`](Self::advance), for an operator action. The action may have requeued older rows, so a pending
     /// head returns to `waiting` first. This waits for locked rows, because it leaves no reminder.
-    pub(super) async fn reorder(&mut self, consumer: &str, keys: &[&str]) -> sqlx::Result<()> {
+    pub(in crate::db) async fn reorder(
+        &mut self,
+        consumer: &str,
+        keys: &[&str],
+    ) -> sqlx::Result<()> {
         for key in BTreeSet::from_iter(keys.iter().copied()) {
             let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
             if let Some(first) = first.id(consumer).id(key).optional(self.conn).await?

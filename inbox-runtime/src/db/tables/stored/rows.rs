@@ -4,7 +4,7 @@ use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::query::{all_rows, changed};
 
 /// The row limit for statements whose results would otherwise be unbounded.
-pub(super) const BATCH_SIZE: usize = 1000;
+pub(in crate::db) const BATCH_SIZE: usize = 1000;
 
 /// The messages table. Methods run in the open transaction unless they say otherwise.
 pub(crate) struct StoredRows<'c, Db: Dialect> {
@@ -24,14 +24,18 @@ impl<'c, Db: Dialect> StoredRows<'c, Db> {
     }
 
     /// Returns the ids of the matching rows. `selection` is all the SQL that follows WHERE.
-    pub(super) async fn ids(&mut self, selection: &str) -> sqlx::Result<Vec<i64>> {
+    pub(in crate::db) async fn ids(&mut self, selection: &str) -> sqlx::Result<Vec<i64>> {
         let select = format!("SELECT id FROM {} WHERE {selection}", self.table);
         let rows = all_rows::<Db>(self.conn, select).await?;
         rows.iter().map(|row| row.integer(0)).collect()
     }
 
     /// Applies `changes` to the rows that meet `condition`, and returns their number.
-    pub(super) async fn update(&mut self, changes: &str, condition: &str) -> sqlx::Result<usize> {
+    pub(in crate::db) async fn update(
+        &mut self,
+        changes: &str,
+        condition: &str,
+    ) -> sqlx::Result<usize> {
         let update = format!("UPDATE {} SET {changes} WHERE {condition}", self.table);
         changed::<Db>(self.conn, update).await
     }

@@ -7,8 +7,6 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-#[cfg(feature = "admin")]
-use super::{kind::RowKind, waiting::StoredMessage};
 use crate::db::driver::dialect::{Dialect, list};
 
 /// The messages that the handlers of one consumer take in one process.
@@ -51,20 +49,5 @@ impl Subscriptions {
             is_listed(&["consumer_name", "source", "message_type"], types),
             is_listed(&["consumer_name", "source"], identifies),
         )
-    }
-
-    /// Returns `true` if the process may lease this message.
-    #[cfg(feature = "admin")]
-    pub(crate) fn matches(&self, message: &StoredMessage) -> bool {
-        let source = &message.source;
-        let takes = |name: &String| self.types.contains(&(source.clone(), name.clone()));
-        let has_handler =
-            self.sources.contains(source) || message.message_type.as_ref().is_some_and(takes);
-        self.consumer == message.entry.consumer
-            && match message.kind {
-                RowKind::Stored(_) | RowKind::Parked(_) => has_handler,
-                RowKind::Unidentified(_) => has_handler && self.identifies.contains(source),
-                RowKind::Unrouted(..) => self.identifies.contains(source),
-            }
     }
 }

@@ -72,7 +72,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     /// Queues a locked dead letter that has no claim key. Returns `false` if its last replay still has a row.
-    pub(super) async fn queue_unidentified(
+    pub(in crate::db) async fn queue_unidentified(
         &mut self,
         entry: &DeadLetterEntry,
     ) -> sqlx::Result<bool> {
@@ -138,13 +138,13 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     /// Takes the lock for changing recipients, which must precede the locks on their rows.
-    pub(super) async fn lock_recipients(&mut self) -> sqlx::Result<()> {
+    pub(in crate::db) async fn lock_recipients(&mut self) -> sqlx::Result<()> {
         lock::<Db>(self.conn, self.statements, "recipients").await
     }
 
     /// Changes the recipients of the message in a locked row of `consumer`, and adds and deletes rows to match.
     /// Returns `false`, and changes nothing, if the message would reach nobody.
-    pub(super) async fn update_recipients(
+    pub(in crate::db) async fn update_recipients(
         &mut self,
         row: i64,
         consumer: &str,

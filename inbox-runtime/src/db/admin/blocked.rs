@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use inbox_core::__internal::StoredId;
 
-use super::heads::{MAX_RETRIES, select_retrying};
-use super::rows::StoredRows;
 use super::scan::RECEIVED;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::has_id;
 use crate::db::driver::query::{Query, all_rows};
 use crate::db::tables::claim::ClaimKey;
 use crate::db::tables::filter::Filter;
+use crate::db::tables::stored::heads::{MAX_RETRIES, select_retrying};
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::DeadLetterEntry;
 use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::row_id::WaitingId;

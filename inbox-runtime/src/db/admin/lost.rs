@@ -2,10 +2,10 @@
 //!
 //! The watermark does not stop a row or a dead letter, because the purge keeps their claims. A loss does not.
 
-use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{list, time_literal};
 use crate::db::driver::query::Query;
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::DeadLetterReason::{
     self, Collision, EscapedWrites, HandlerCommitted, Late,
 };

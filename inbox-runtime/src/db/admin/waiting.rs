@@ -5,9 +5,6 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use inbox_core::Envelope;
 
-use super::heads::{is_blocked, select_retrying};
-use super::kind::RowKind;
-use super::rows::{BATCH_SIZE, StoredRows};
 use super::scan::RECEIVED;
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
 use crate::db::driver::query::{Query, Row};
@@ -15,6 +12,10 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{ClaimKey, KEY_COLUMNS};
 use crate::db::tables::filter::Filter;
 use crate::db::tables::steps::StepRows;
+use crate::db::tables::stored::Subscriptions;
+use crate::db::tables::stored::heads::{is_blocked, select_retrying};
+use crate::db::tables::stored::kind::RowKind;
+use crate::db::tables::stored::rows::{BATCH_SIZE, StoredRows};
 use crate::db::values::content::Received;
 use crate::db::values::row_id::WaitingId;
 use crate::db::values::status::MessageStatus::{Pending, Waiting};
@@ -101,6 +102,22 @@ pub struct StoredMessage {
     pub(super) kind: RowKind,
     #[serde(skip)]
     pub(super) caused_by: Option<String>,
+}
+
+impl Subscriptions {
+    /// Returns `true` if the process may lease this message.
+    pub(crate) fn matches(&self, message: &StoredMessage) -> bool {
+        let source = &message.source;
+        let takes = |name: &String| self.types.contains(&(source.clone(), name.clone()));
+        let has_handler =
+            self.sources.contains(source) || message.message_type.as_ref().is_some_and(takes);
+        self.consumer == message.entry.consumer
+            && match message.kind {
+                RowKind::Stored(_) | RowKind::Parked(_) => has_handler,
+                RowKind::Unidentified(_) => has_handler && self.identifies.contains(source),
+                RowKind::Unrouted(..) => self.identifies.contains(source),
+            }
+    }
 }
 
 /// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::__internal::StoredId;
 
+use super::waiting::waiting_state;
 use crate::db::driver::dialect::{Dialect, list};
 use crate::db::driver::query::{Query, Row, run};
 use crate::db::driver::table_names::TableNames;
@@ -12,7 +13,7 @@ use crate::db::tables::erase::{
     IS_NOT_ERASED, outbox_by_cause, outbox_tenants, with_local_messages,
 };
 use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
-use crate::db::tables::stored::{IS_REPLAY_OF_LETTER, waiting_state};
+use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::values::letter_status::{IS_CLOSED_LETTER, IS_DISCARDED};
 use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Processing, Stopped};
 use crate::db::values::status::OutboxStatus::Sent;

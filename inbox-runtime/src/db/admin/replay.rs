@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use super::rows::StoredRows;
 use super::scan::{RowKey, Scan};
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{as_micros, has_id};
 use crate::db::driver::query::Query;
 use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
 

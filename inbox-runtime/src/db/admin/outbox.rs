@@ -5,12 +5,12 @@ use std::time::SystemTime;
 use inbox_core::__internal::InvalidDocument;
 use inbox_core::Envelope;
 
-use super::plain;
-use super::record::unsent;
-use super::rows::{OutboxRows, OutboxState};
 use crate::db::driver::dialect::{Dialect, as_micros, has_id};
 use crate::db::driver::query::{Query, Row, changed};
 use crate::db::tables::filter::Filter;
+use crate::db::tables::outbox::plain;
+use crate::db::tables::outbox::record::unsent;
+use crate::db::tables::outbox::rows::{OutboxRows, OutboxState};
 use crate::db::values::row_id::OutboxId;
 use crate::db::values::status::OutboxStatus::{Dead, Scheduled, Waiting};
 use crate::db::values::tenant::without_tenant;

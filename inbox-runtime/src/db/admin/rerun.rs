@@ -2,10 +2,10 @@
 
 use inbox_core::__internal::PayloadHash;
 
-use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::status::MessageStatus::Done;
 
 impl<Db: Dialect> StoredRows<'_, Db> {

@@ -5,11 +5,11 @@
 use inbox_core::__internal::{StoredId, stored_id};
 
 use super::blocked::BlockedKey;
-use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::status::MessageStatus;

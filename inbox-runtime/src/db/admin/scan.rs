@@ -2,12 +2,12 @@
 
 use std::time::SystemTime;
 
-use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::time::microseconds;
 use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::status::MessageStatus::Done;
 use crate::db::values::tenant::id_and_tenant;
 

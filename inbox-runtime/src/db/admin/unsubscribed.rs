@@ -1,9 +1,9 @@
 //! Dead-letters the waiting messages of a local type that an operator has unsubscribed. No handler will run them, so
 //! each would block its ordering key forever.
 
-use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::query::Query;
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::DeadLetterReason::Canceled;
 use crate::db::values::local::{ANY, LocalSubscription};
 use crate::db::values::status::IS_OPEN;

@@ -2,13 +2,13 @@
 //!
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
-use super::kind::RowKind;
-use super::lease::released;
-use super::rows::StoredRows;
 use super::waiting::StoredMessage;
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::stored::kind::RowKind;
+use crate::db::tables::stored::lease::released;
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::content::Received;
 use crate::db::values::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry};
 use crate::db::values::failure_text::FailureText;

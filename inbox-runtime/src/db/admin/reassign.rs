@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use super::kind::RowKind;
-use super::message::StoredKey;
-use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::claim::{self, ClaimKey};
+use crate::db::tables::stored::kind::RowKind;
+use crate::db::tables::stored::message::StoredKey;
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::row_id::WaitingId;
 use crate::db::values::status::IS_WAITING;
 use crate::db::values::status::MessageStatus::Pending;

@@ -1,6 +1,6 @@
 //! The audit log: one row for each change made through `Admin`.
 //!
-//! The row of a replay of stored messages also records the replay's position; see `stored/replay.rs`.
+//! The row of a replay of stored messages also records the replay's position; see `replay.rs`.
 
 use std::time::{Duration, SystemTime};
 

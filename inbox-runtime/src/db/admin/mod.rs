@@ -1,0 +1,18 @@
+//! The queries that only `Admin` uses. No delivery runs them.
+//!
+//! `address`, `audit`, `find` and `outbox` have their own subjects. The other files add methods to `StoredRows`.
+
+pub(super) mod address;
+pub(super) mod audit;
+pub(super) mod blocked;
+mod cancel;
+pub(super) mod dead;
+pub(super) mod find;
+mod lost;
+pub(super) mod outbox;
+pub(super) mod reassign;
+pub(super) mod replay;
+mod rerun;
+pub(super) mod scan;
+mod unsubscribed;
+pub(super) mod waiting;
