@@ -319,7 +319,7 @@ fn select_claimed(table: &str) -> String {
 /// ended counts too, because a key with a fast handler spends much of its time in that state. A head that was delayed
 /// does not, or the backlog would jump at each of its retries. Each ORDER BY selects an index: with only a LIMIT, the
 /// planner may prefer to scan the table.
-fn select_moving<Db: Dialect>(table: &str, consumer: &str) -> String {
+pub(in crate::db) fn select_moving<Db: Dialect>(table: &str, consumer: &str) -> String {
     let is_ours = format!("consumer_name = {consumer}");
     let is_due = Db::is_reached("next_attempt_at", Db::CURRENT_TIME);
     let [new, retries] = [0, 1].map(|is_retry| {
@@ -345,7 +345,7 @@ fn select_moving<Db: Dialect>(table: &str, consumer: &str) -> String {
 }
 
 /// Counts the retrying heads, and the rows behind those and the dead ones.
-fn select_blocked<Db: Dialect>(tables: &TableNames, consumer: &str) -> String {
+pub(in crate::db) fn select_blocked<Db: Dialect>(tables: &TableNames, consumer: &str) -> String {
     let (table, is_ours) = (&tables.messages, format!(" AND consumer_name = {consumer}"));
     format!(
         "WITH retrying AS ({retrying}), \

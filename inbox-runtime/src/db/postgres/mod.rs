@@ -27,6 +27,8 @@ mod partitions;
 mod pipeline;
 mod pooler;
 mod prepared;
+#[cfg(test)]
+mod rendered;
 mod retention;
 mod schema;
 mod sequences;

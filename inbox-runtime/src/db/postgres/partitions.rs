@@ -281,7 +281,11 @@ impl Partitioning for Postgres {
                 State::Detached => {
                     let shards = size_of_shards(&mut tx, statements, &table).await?;
                     let rows = shards.map_or(table.rows, |(rows, _)| rows);
-                    run::<Self>(&mut tx, move_needed_claims(names, consumer, &table)).await?;
+                    run::<Self>(
+                        &mut tx,
+                        move_needed_claims(names, consumer, &name, &table.period),
+                    )
+                    .await?;
                     run::<Self>(&mut tx, format!("DROP TABLE {name}")).await?;
                     ConsumerRows::<Self>::new(&mut tx, statements)
                         .partition_from(consumer, table.period.end)
@@ -496,7 +500,12 @@ async fn index(conn: &mut PgConnection, names: &TableNames, partition: &str) -> 
 ///
 /// The partition is detached, so every transaction that used it has ended. Each condition on the messages matches one
 /// of their partial indexes, and LIMIT keeps the planner from reading the whole partition.
-fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> String {
+pub(super) fn move_needed_claims(
+    names: &TableNames,
+    consumer: &str,
+    partition: &str,
+    period: &Range<SystemTime>,
+) -> String {
     const COLUMNS: &str = "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, response, rerun";
     let TableNames {
         processed,
@@ -504,7 +513,7 @@ fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> Stri
         messages,
         ..
     } = names;
-    let [start, end] = [table.period.start, table.period.end].map(time_literal::<Postgres>);
+    let [start, end] = [period.start, period.end].map(time_literal::<Postgres>);
     let is_inside = format!(
         "consumer_name = {} AND created_at >= {start} AND created_at < {end}",
         text(consumer)
@@ -514,7 +523,6 @@ fn move_needed_claims(names: &TableNames, consumer: &str, table: &Table) -> Stri
          UNION SELECT message_id, created_at FROM {messages} WHERE {is_inside} \
              AND (status = {Pending} OR claimed_at IS NOT NULL OR (ordering_key IS NOT NULL AND {IS_NOT_OVER}))"
     );
-    let partition = qualified(names, &table.name);
     match &names.tenant {
         None => format!(
             "INSERT INTO {processed} ({COLUMNS}, received_at) SELECT claim.* FROM ({needed}) AS needed, LATERAL ( \

@@ -43,29 +43,7 @@ async fn delete_expired(
     tables: &TableNames,
     batch: &PurgeBatch<'_>,
 ) -> sqlx::Result<Purged> {
-    let (table, time) = batch.expiry.rows.table_and_time(tables);
-    let key = batch.expiry.rows.key();
-    // The DELETE compares the time too, in case a row has changed. `IS TRUE` keeps that comparison from becoming a
-    // join. With stale statistics, a join took 27 s instead of 20 ms to delete 1,000 of 50,000 rows.
-    // `old` is a subquery, because Citus cannot look up plain tables while it scans a distributed one.
-    let delete = Query::<Postgres>::new(format!(
-        "WITH examined AS MATERIALIZED ( \
-             SELECT {key}, {time} AS at, {is_needed} AS is_needed FROM ( \
-                 SELECT {columns}, {time} FROM {table} \
-                 WHERE {is_in_scope} AND {time} >= $3::timestamptz AND {time} < to_timestamp($4 / 1e6) \
-                 ORDER BY {time} OFFSET $5 LIMIT $6) AS old), \
-         removed AS ( \
-             DELETE FROM {table} WHERE {first} = ANY (ARRAY (SELECT {first} FROM examined)) \
-             AND (({key}, {time}) IN (SELECT {key}, at FROM examined WHERE NOT is_needed)) IS TRUE RETURNING 1) \
-         SELECT count(*) AS examined, (SELECT count(*) FROM removed) AS removed, max(at)::text AS last_at, \
-             count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) AS kept \
-         FROM examined",
-        is_needed = is_needed(batch.expiry.rows, tables),
-        is_in_scope = is_in_scope::<Postgres>(batch, tables),
-        columns = batch.expiry.rows.columns(),
-        first = key[0],
-        key = key.join(", "),
-    ));
+    let delete = Query::<Postgres>::new(delete_batch(tables, batch));
     let row = with_scope(delete, batch)
         .text(batch.from.map_or("-infinity", |from| &from.at))
         .integer(microseconds(batch.cutoff))
@@ -82,6 +60,32 @@ async fn delete_expired(
     );
     let next = last.map(|at| PurgePosition::after(batch.from, at, kept));
     finish_batch::<Postgres>(conn, tables, batch, examined, removed, next).await
+}
+
+pub(super) fn delete_batch(tables: &TableNames, batch: &PurgeBatch<'_>) -> String {
+    let (table, time) = batch.expiry.rows.table_and_time(tables);
+    let key = batch.expiry.rows.key();
+    // The DELETE compares the time too, in case a row has changed. `IS TRUE` keeps that comparison from becoming a
+    // join. With stale statistics, a join took 27 s instead of 20 ms to delete 1,000 of 50,000 rows.
+    // `old` is a subquery, because Citus cannot look up plain tables while it scans a distributed one.
+    format!(
+        "WITH examined AS MATERIALIZED ( \
+             SELECT {key}, {time} AS at, {is_needed} AS is_needed FROM ( \
+                 SELECT {columns}, {time} FROM {table} \
+                 WHERE {is_in_scope} AND {time} >= $3::timestamptz AND {time} < to_timestamp($4 / 1e6) \
+                 ORDER BY {time} OFFSET $5 LIMIT $6) AS old), \
+         removed AS ( \
+             DELETE FROM {table} WHERE {first} = ANY (ARRAY (SELECT {first} FROM examined)) \
+             AND (({key}, {time}) IN (SELECT {key}, at FROM examined WHERE NOT is_needed)) IS TRUE RETURNING 1) \
+         SELECT count(*) AS examined, (SELECT count(*) FROM removed) AS removed, max(at)::text AS last_at, \
+             count(*) FILTER (WHERE is_needed AND at = (SELECT max(at) FROM examined)) AS kept \
+         FROM examined",
+        is_needed = is_needed(batch.expiry.rows, tables),
+        is_in_scope = is_in_scope::<Postgres>(batch, tables),
+        columns = batch.expiry.rows.columns(),
+        first = key[0],
+        key = key.join(", "),
+    )
 }
 
 /// The plan must not depend on statistics, which may be missing. The default plan then sorts 100,000 claims to find

@@ -10,7 +10,7 @@
 //! Rows that an operator sends again follow the rules in `resend.rs` instead.
 
 pub(in crate::db) mod plain;
-mod poll;
+pub(in crate::db) mod poll;
 pub(in crate::db) mod record;
 mod resend;
 pub(in crate::db) mod rows;

@@ -87,27 +87,7 @@ impl<Db: Storage> OutboxRows<'_, Db> {
 impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Checks for work without taking locks.
     pub(crate) async fn poll(&mut self, from: OutboxPosition) -> sqlx::Result<OutboxPoll> {
-        let scope = self.scope;
-        let pending = match from.pending {
-            0 => Pending.oldest_first(scope),
-            id => format!(
-                "(status, id) >= ({Pending}, {id}) AND status <= {Pending} AND status <> {Sent} {scope} \
-                 ORDER BY status, id"
-            ),
-        };
-        let select = format!(
-            "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1) AS first_pending, \
-             (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} {scope} \
-              ORDER BY next_attempt_at LIMIT 1) AS first_due, \
-             (SELECT id FROM {table} WHERE {resending} LIMIT 1) AS first_resent, \
-             (SELECT max(id) FROM {table}) AS last_id, {now} AS now_micros",
-            table = self.table,
-            resending = Resending.oldest_first(""),
-            due_time = due_time::<Db>(),
-            is_due = is_due::<Db>(),
-            since = from.due.since::<Db>(),
-            now = Db::epoch_microseconds(Db::CURRENT_TIME),
-        );
+        let select = select_work::<Db>(self.table, self.scope, from);
         let row = one_row::<Db>(self.conn, select).await?;
         Ok(OutboxPoll {
             first_pending: row.optional_integer("first_pending")?,
@@ -161,4 +141,30 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             lag: lag.unwrap_or_default(),
         })
     }
+}
+
+pub(in crate::db) fn select_work<Db: Dialect>(
+    table: &str,
+    scope: &str,
+    from: OutboxPosition,
+) -> String {
+    let pending = match from.pending {
+        0 => Pending.oldest_first(scope),
+        id => format!(
+            "(status, id) >= ({Pending}, {id}) AND status <= {Pending} AND status <> {Sent} {scope} \
+             ORDER BY status, id"
+        ),
+    };
+    format!(
+        "SELECT (SELECT id FROM {table} WHERE {pending} LIMIT 1) AS first_pending, \
+         (SELECT {due_time} FROM {table} WHERE {is_due} AND {since} {scope} \
+          ORDER BY next_attempt_at LIMIT 1) AS first_due, \
+         (SELECT id FROM {table} WHERE {resending} LIMIT 1) AS first_resent, \
+         (SELECT max(id) FROM {table}) AS last_id, {now} AS now_micros",
+        resending = Resending.oldest_first(""),
+        due_time = due_time::<Db>(),
+        is_due = is_due::<Db>(),
+        since = from.due.since::<Db>(),
+        now = Db::epoch_microseconds(Db::CURRENT_TIME),
+    )
 }

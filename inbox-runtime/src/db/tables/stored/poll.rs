@@ -8,6 +8,7 @@ use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
 use crate::db::driver::dialect::{Dialect, by_index, list};
 use crate::db::driver::query::all_rows;
+use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::from_micros;
 use crate::db::tables::position::{Position, due_time};
 use crate::db::tables::standbys::{RecordedStandbys, Standbys};
@@ -49,7 +50,8 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         consumers: &[Subscriptions],
         from: Position,
     ) -> sqlx::Result<Poll> {
-        let select = self.select_lanes(consumers, from);
+        let hint = Db::due_index_hint(self.statements);
+        let select = select_lanes::<Db>(Db::table_names(self.statements), hint, consumers, from);
         let rows = all_rows::<Db>(self.conn, by_index::<Db>(&select)).await?;
         let first = rows.first().ok_or(sqlx::Error::RowNotFound)?;
         let now: i64 = first.integer("polled_at")?;
@@ -100,70 +102,74 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         }
         Ok(poll)
     }
+}
 
-    /// Selects two rows for each consumer: one for its new messages, and one for its retries.
-    ///
-    /// `first_at` is the due time of the first message that this process can take or that is not due yet. If that one
-    /// is due, `next_at` is the time of the first that is not.
-    fn select_lanes(&self, consumers: &[Subscriptions], from: Position) -> String {
-        let (table, now) = (self.table, Db::CURRENT_TIME);
-        let records = &Db::table_names(self.statements).consumers;
-        let names = list(consumers, |it| Db::text_literal(&it.consumer));
-        let has_stale = match from == Position::START {
-            true => format!(
-                "(SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {} ORDER BY claimed_at LIMIT 1)",
-                is_expired::<Db>()
-            ),
-            false => "0".to_owned(),
-        };
-        // An operator may have postponed a row to a time that cannot be converted to a number, such as 'infinity'.
-        let time = format!(
-            "CASE WHEN next_attempt_at < {} THEN {} END",
-            Db::now_plus("86400000000"),
-            due_time::<Db>()
-        );
-        let hint = Db::due_index_hint(self.statements);
-        // Callers qualify the outer columns. A bare `retries` would mean the messages table's own column as soon as
-        // somebody added one with that name, and the poll would find nothing.
-        let first_where = |consumer: &str, is_retry: &str, condition: &str| {
-            format!(
-                "(SELECT {time} FROM {table} {} WHERE status = {Pending} AND consumer_name = {consumer} \
-                 AND is_retry = {is_retry} AND {condition} {} LIMIT 1)",
-                hint.unwrap_or_default(),
-                hint.map_or("ORDER BY next_attempt_at", |_| ""),
-            )
-        };
-        let is_candidate = format!(
-            "{} AND (next_attempt_at > {now} OR {} AND {})",
-            from.since::<Db>(),
-            is_due::<Db>(),
-            Subscriptions::condition::<Db>(consumers),
-        );
-        // MySQL would read the whole backlog to get behind it. A later poll finds the message in time or soon after.
-        let is_recent = hint.map(|_| format!("AND first_at > polled_at - {MAX_SCANNED_LAG}"));
-        // The LIMIT keeps the server from repeating a subquery for each use of its column. The last column makes the
-        // query fail on a read-only database, which then counts as unavailable.
+/// Selects two rows for each consumer: one for its new messages, and one for its retries.
+///
+/// `first_at` is the due time of the first message that this process can take or that is not due yet. If that one
+/// is due, `next_at` is the time of the first that is not.
+pub(in crate::db) fn select_lanes<Db: Dialect>(
+    tables: &TableNames,
+    hint: Option<&str>,
+    consumers: &[Subscriptions],
+    from: Position,
+) -> String {
+    let (table, now) = (&tables.messages, Db::CURRENT_TIME);
+    let records = &tables.consumers;
+    let names = list(consumers, |it| Db::text_literal(&it.consumer));
+    let has_stale = match from == Position::START {
+        true => format!(
+            "(SELECT 1 FROM {table} WHERE {IS_CLAIMED} AND {} ORDER BY claimed_at LIMIT 1)",
+            is_expired::<Db>()
+        ),
+        false => "0".to_owned(),
+    };
+    // An operator may have postponed a row to a time that cannot be converted to a number, such as 'infinity'.
+    let time = format!(
+        "CASE WHEN next_attempt_at < {} THEN {} END",
+        Db::now_plus("86400000000"),
+        due_time::<Db>()
+    );
+    // Callers qualify the outer columns. A bare `retries` would mean the messages table's own column as soon as
+    // somebody added one with that name, and the poll would find nothing.
+    let first_where = |consumer: &str, is_retry: &str, condition: &str| {
         format!(
-            "SELECT lanes.*, CASE WHEN first_at <= polled_at {is_recent} THEN {next} END AS next_at, \
-                 {has_stale} AS has_stale, (SELECT 1 FROM {table} WHERE FALSE {for_update}) AS unused \
-             FROM ( \
-                 SELECT kinds.polled_at, recorded.consumer_name AS lane, kinds.retries, recorded.standbys, \
-                     {closed_at} AS closed_at, \
-                     CASE WHEN recorded.paused_at IS NULL THEN 0 ELSE 1 END AS is_paused, {first} AS first_at \
-                 FROM (SELECT {polled_at} AS polled_at, 0 AS retries UNION ALL SELECT {polled_at}, 1) AS kinds \
-                 LEFT JOIN {records} AS recorded ON recorded.consumer_name IN ({names}) LIMIT {limit} \
-             ) AS lanes",
-            is_recent = is_recent.unwrap_or_default(),
-            first = first_where("recorded.consumer_name", "kinds.retries", &is_candidate),
-            next = first_where(
-                "lanes.lane",
-                "lanes.retries",
-                &format!("next_attempt_at > {now}")
-            ),
-            for_update = Db::FOR_UPDATE,
-            closed_at = Db::epoch_microseconds("recorded.breaker_closed_at"),
-            polled_at = Db::epoch_microseconds(now),
-            limit = 2 * consumers.len().max(1),
+            "(SELECT {time} FROM {table} {} WHERE status = {Pending} AND consumer_name = {consumer} \
+             AND is_retry = {is_retry} AND {condition} {} LIMIT 1)",
+            hint.unwrap_or_default(),
+            hint.map_or("ORDER BY next_attempt_at", |_| ""),
         )
-    }
+    };
+    let is_candidate = format!(
+        "{} AND (next_attempt_at > {now} OR {} AND {})",
+        from.since::<Db>(),
+        is_due::<Db>(),
+        Subscriptions::condition::<Db>(consumers),
+    );
+    // MySQL would read the whole backlog to get behind it. A later poll finds the message in time or soon after.
+    let is_recent = hint.map(|_| format!("AND first_at > polled_at - {MAX_SCANNED_LAG}"));
+    // The LIMIT keeps the server from repeating a subquery for each use of its column. The last column makes the
+    // query fail on a read-only database, which then counts as unavailable.
+    format!(
+        "SELECT lanes.*, CASE WHEN first_at <= polled_at {is_recent} THEN {next} END AS next_at, \
+             {has_stale} AS has_stale, (SELECT 1 FROM {table} WHERE FALSE {for_update}) AS unused \
+         FROM ( \
+             SELECT kinds.polled_at, recorded.consumer_name AS lane, kinds.retries, recorded.standbys, \
+                 {closed_at} AS closed_at, \
+                 CASE WHEN recorded.paused_at IS NULL THEN 0 ELSE 1 END AS is_paused, {first} AS first_at \
+             FROM (SELECT {polled_at} AS polled_at, 0 AS retries UNION ALL SELECT {polled_at}, 1) AS kinds \
+             LEFT JOIN {records} AS recorded ON recorded.consumer_name IN ({names}) LIMIT {limit} \
+         ) AS lanes",
+        is_recent = is_recent.unwrap_or_default(),
+        first = first_where("recorded.consumer_name", "kinds.retries", &is_candidate),
+        next = first_where(
+            "lanes.lane",
+            "lanes.retries",
+            &format!("next_attempt_at > {now}")
+        ),
+        for_update = Db::FOR_UPDATE,
+        closed_at = Db::epoch_microseconds("recorded.breaker_closed_at"),
+        polled_at = Db::epoch_microseconds(now),
+        limit = 2 * consumers.len().max(1),
+    )
 }
