@@ -52,7 +52,8 @@ impl<'a> Scan<'a> {
         let mut conditions =
             format!("status = {Done} AND {IS_NOT_ERASED} AND id > {after} AND id <= {through}");
         conditions += &filter.period::<Db>(RECEIVED);
-        // `next_attempt_at` is set together with the status, whereas `done_at` can be set later.
+        // `next_attempt_at` is set together with the status. A row with an ordering key gets `done_at` only when its
+        // key advances, so a rerun would miss a message that has just been processed.
         let ended = Db::epoch_microseconds("next_attempt_at");
         if let Some(time) = self.ended_by {
             conditions += &format!(" AND {ended} <= {}", microseconds(time));

@@ -109,7 +109,8 @@ impl RowCounts {
         let (tables, counted_at) = (Db::table_names(statements), Db::now(conn).await?);
         let open = format!("{} WHERE {ALL_OPEN_LETTERS}", tables.dead_letters);
         let dead_letters = tally::<Db>(conn, "last_failed_at", "cause", &open).await?;
-        // `next_attempt_at` is set together with the status.
+        // A stopped row has no next attempt. `end_lease` sets that column to the time at which the row was stopped,
+        // so it tells how long the key has been blocked.
         let stopped = format!("{} WHERE status = {Stopped}", tables.messages);
         let dead_heads = tally::<Db>(conn, "next_attempt_at", "status", &stopped).await?;
         let unrouted_sources = match dead_letters.iter().any(|it| it.consumer.is_none()) {

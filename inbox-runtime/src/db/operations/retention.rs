@@ -443,7 +443,8 @@ pub(in crate::db) fn is_in_scope<Db: Dialect>(
 /// version counts as unfinished, however old the row is.
 pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
     let is_not_closed = &*format!("NOT (letter.{IS_CLOSED_LETTER})");
-    // A dead letter without a consumer is closed while its replay waits to be identified.
+    // A dead letter without a consumer is closed while its replay waits to be identified. That row has no id yet, so
+    // only the entry shows which claim must stay to make it a duplicate.
     // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
         "{is_not_closed} OR (letter.consumer_name IS NULL AND 0 < ( \

@@ -72,7 +72,8 @@ pub(crate) async fn withdraw<Db: Dialect>(
 ) -> sqlx::Result<()> {
     for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
         let mut delete = key.query::<Db>(format!("DELETE FROM {table} WHERE {by_key}"));
-        // The text for a partition differs for each message.
+        // The text includes the message's creation time. Caching one statement for each message would push the
+        // handler's own statements out of the driver's cache.
         if Db::HAS_PARTITIONS && key.has_created_at() {
             delete = delete.uncached();
         }

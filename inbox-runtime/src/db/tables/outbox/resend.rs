@@ -107,7 +107,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 
     /// Starts a resend of these sent rows, unless they were erased. Returns the number of rows changed.
     pub(crate) async fn resend(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
-        // MySQL assigns from left to right.
+        // MySQL assigns from left to right, so `first_sent_at` would be NULL if `sent_at` were cleared before it.
         let changes = format!(
             "first_sent_at = COALESCE(first_sent_at, sent_at), sent_at = NULL, status = {Resending}, resent_at = {}, \
              attempts = 0, failure = NULL, unroutable_since = NULL",

@@ -66,7 +66,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .and_then(Position::timestamp::<Db>)
             .map(|next| format!("WHEN next_attempt_at < {next} AND {next} <= {now} THEN {next}"))
             .unwrap_or_default();
-        // The clock may have been set back while the row waited.
+        // If the clock was set back by an hour while the row waited, its due time would block the key for that hour.
         let changes = format!(
             "status = {Pending}, next_attempt_at = CASE WHEN stored_at > {now} THEN COALESCE(not_before, {now}) \
              {or_next} ELSE next_attempt_at END"
