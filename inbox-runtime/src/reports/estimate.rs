@@ -193,6 +193,8 @@ pub(crate) struct Trend {
     excess: Option<(SystemTime, SystemTime)>,
     /// Whether the excess has outlasted its tolerance.
     is_sustained: bool,
+    /// Whether the backlog has been gone since. A new process that has no count yet must not bring the alert back.
+    has_drained: bool,
 }
 
 impl Trend {
@@ -234,7 +236,9 @@ impl Trend {
         {
             (self.excess, self.is_sustained) = (None, false);
         }
+        self.has_drained |= load.is_normal() && !load.is_partial();
         if let Some(tolerance) = load.tolerance() {
+            self.has_drained = false;
             let since = self.excess.map_or(now, |(since, _)| since.min(now));
             self.excess = Some((since, now));
             self.is_sustained |= elapsed(since, now) >= tolerance;
@@ -248,7 +252,7 @@ impl Trend {
             .load
             .aftermath()
             .is_some_and(|time| elapsed(latest, *now) < time);
-        (self.is_sustained && lasts).then_some(since)
+        (self.is_sustained && lasts && !self.has_drained).then_some(since)
     }
 
     /// Returns the figures for the metrics. A sum that lacks a source is unknown, or an autoscaler would act on it.

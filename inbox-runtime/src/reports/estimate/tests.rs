@@ -190,6 +190,12 @@ fn the_alert_lasts_until_the_messages_that_waited_too_long_are_gone() {
     let burst = |second| inline(busy(620 - second, 1.0));
     assert!((60..605).all(|end| after(end, burst).0 == Some(0)));
     assert_eq!(after(615, burst).0, None);
+    let restarting = |second| match second {
+        ..100 => burst(second),
+        100..110 => inline(idle(0)),
+        _ => inline(UNKNOWN),
+    };
+    assert_eq!(after(110, restarting).0, None);
     let settling = |second: u64| inline(busy(620_u64.saturating_sub(second).max(100), 1.0));
     assert_eq!(after(630, settling).0, None);
 }
