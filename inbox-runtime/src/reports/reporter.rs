@@ -162,7 +162,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         }
     }
 
-    /// Keeps reporting while the pool is exhausted. The rounds cannot, because any of their steps may be waiting for it.
+    /// Keeps reporting while the pool is exhausted. The rounds cannot, because they may be waiting for it.
     async fn watch_pool(&self) {
         loop {
             tokio::time::sleep(self.interval).await;

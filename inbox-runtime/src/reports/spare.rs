@@ -24,7 +24,7 @@ pub(super) async fn connect_if_exhausted<Db: InboxDatabase>(
         true => connect(cx).await.map(Some),
         false => Ok(None),
     };
-    // A pool also looks full while its tasks try to reach a server that is down. Only the new connection rules that out.
+    // A pool also looks full while its tasks try to reach a server that is down. A new connection rules that out.
     let detail = matches!(spare, Ok(Some(_))).then(|| {
         format!(
             "the pool has no free connection (its maximum is {}), although the database accepts new ones; find the \

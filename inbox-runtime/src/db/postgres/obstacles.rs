@@ -41,8 +41,8 @@ pub(super) async fn find(
     // A handler's transaction begins with its claim, so the inbox's sessions are those with a lock on its tables.
     // Workers queue up behind each other for a locked row, so the search goes on to a session that does not wait.
     // A busy row is always locked by some worker, which is no obstacle unless it keeps the lock for a while.
-    // A long handler has an old snapshot too, but naming it would make an operator end it. A dump also locks the inbox's
-    // tables, but has written nothing.
+    // A long handler has an old snapshot too, but naming it would make an operator end it. A dump also locks the
+    // inbox's tables, but has written nothing.
     let select = format!(
         "WITH RECURSIVE ours AS (SELECT DISTINCT pid FROM pg_locks WHERE relation IN ({tables}) \
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database())), \

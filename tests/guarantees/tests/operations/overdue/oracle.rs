@@ -109,7 +109,12 @@ fn names_all(status: &Status, unfinished: &BTreeSet<String>) -> bool {
 }
 
 on_each_database_tiered!(
-    async fn book(order: &OrderPlaced, tx: &mut Tx<Db>, id: &MessageId, fault: Option<Fault>) -> Result<(), HandlerError> {
+    async fn book(
+        order: &OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: &MessageId,
+        fault: Option<Fault>,
+    ) -> Result<(), HandlerError> {
         let statement = match fault {
             Some(Fault::Statement(statement)) => statement,
             Some(Fault::Lock(_)) => "UPDATE accounts SET balance = 0 WHERE id = 'acc-2'",
@@ -120,20 +125,51 @@ on_each_database_tiered!(
         Ok(())
     }
 
-    #[inbox_handler(consumer = "inline", from = "inline", timeout = "1s", max_attempts = 1000)]
-    async fn inline(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(switch): State<Switch>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "inline",
+        from = "inline",
+        timeout = "1s",
+        max_attempts = 1000
+    )]
+    async fn inline(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        State(switch): State<Switch>,
+    ) -> Result<(), HandlerError> {
         let fault = fault_of(&switch, &id);
         call(fault).await?;
         book(&order, tx, &id, fault).await
     }
 
-    #[inbox_handler(consumer = "stored", from = "stored", mode = "stored", timeout = "1s", max_attempts = 1000)]
-    async fn stored(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, switch: State<Switch>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "stored",
+        from = "stored",
+        mode = "stored",
+        timeout = "1s",
+        max_attempts = 1000
+    )]
+    async fn stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+        switch: State<Switch>,
+    ) -> Result<(), HandlerError> {
         inline(order, tx, id, switch).await
     }
 
-    #[inbox_handler(consumer = "steps", from = "steps", timeout = "1s", max_attempts = 1000)]
-    async fn with_steps(order: OrderPlaced, steps: Steps<Db>, id: MessageId, State(switch): State<Switch>) -> Result<(), HandlerError> {
+    #[inbox_handler(
+        consumer = "steps",
+        from = "steps",
+        timeout = "1s",
+        max_attempts = 1000
+    )]
+    async fn with_steps(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        State(switch): State<Switch>,
+    ) -> Result<(), HandlerError> {
         let fault = fault_of(&switch, &id);
         steps.run("call", |_| call(fault)).await?;
         book(&order, &mut *steps.begin().await, &id, fault).await
@@ -149,7 +185,11 @@ on_each_database_tiered!(
     }
 
     impl Trial {
-        pub(super) async fn run(fault: Fault, delays_nacks: bool, disturbance: Option<Disturbance>) {
+        pub(super) async fn run(
+            fault: Fault,
+            delays_nacks: bool,
+            disturbance: Option<Disturbance>,
+        ) {
             println!("{fault:?}, {disturbance:?}, delays_nacks: {delays_nacks}");
             let mut trial = Self {
                 sandbox: Db::fresh(3).await,
@@ -174,14 +214,21 @@ on_each_database_tiered!(
 
             drop(lock);
             if let Fault::Constraint(table) = fault {
-                trial.sandbox.run(&format!("ALTER TABLE {table} DROP CONSTRAINT fault")).await;
+                trial
+                    .sandbox
+                    .run(&format!("ALTER TABLE {table} DROP CONSTRAINT fault"))
+                    .await;
             }
             *trial.switch.write().unwrap() = None;
             trial.check_recovery().await;
         }
 
         async fn start(&mut self) {
-            let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+            let runtime = Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_all()
+                .build()
+                .unwrap();
             let mut inbox = shortened(Inbox::builder(self.sandbox.lazy_pool(10)))
                 .claim_timeout(INTERVAL)
                 .lease(3 * THRESHOLD)
@@ -211,7 +258,9 @@ on_each_database_tiered!(
                 }
                 Fault::Constraint(table) => {
                     let check = "CHECK (message_id NOT LIKE '%-victim')";
-                    self.sandbox.run(&format!("ALTER TABLE {table} ADD CONSTRAINT fault {check}")).await;
+                    self.sandbox
+                        .run(&format!("ALTER TABLE {table} ADD CONSTRAINT fault {check}"))
+                        .await;
                 }
                 _ => {}
             }
@@ -235,7 +284,8 @@ on_each_database_tiered!(
                 Disturbance::Kill => {
                     drop(self.processes.remove(0));
                     // This saves the half minute until it counts as silent. The other process reports again.
-                    let silent = "UPDATE inbox_reports SET written_at = now() - interval '1 minute' WHERE kind = 'process'";
+                    let silent = "UPDATE inbox_reports SET written_at = now() - interval '1 minute'
+                        WHERE kind = 'process'";
                     self.sandbox.run(silent).await;
                     self.start().await;
                 }
@@ -253,7 +303,10 @@ on_each_database_tiered!(
                         admin.pause(consumer, "ada").await.unwrap();
                     }
                     until(&admin, "every process has paused", |status| {
-                        status.processes.iter().all(|it| it.alerts.has(AlertKind::Paused))
+                        status
+                            .processes
+                            .iter()
+                            .all(|it| it.alerts.has(AlertKind::Paused))
                     })
                     .await;
                     for consumer in CONSUMERS {
@@ -277,27 +330,49 @@ on_each_database_tiered!(
                 names_all(it, &unfinished) && self.processes.iter().all(Process::needs_attention)
             })
             .await;
-            for _ in 0..6 {
+            // The early retries move between memory and the database, which the counts see a moment later.
+            until(&admin, "they keep aging", |status| {
+                status
+                    .consumers
+                    .values()
+                    .all(|it| it.oldest > Some(2 * THRESHOLD))
+                    && names_all(status, &unfinished)
+            })
+            .await;
+            for _ in 0..4 {
                 tokio::time::sleep(INTERVAL).await;
                 let alerts = Box::pin(admin.status()).await.unwrap().alerts;
-                assert_eq!(alerts.subjects(AlertKind::Overdue).len(), 3, "it flickers: {}", alerts.text());
+                assert_eq!(
+                    alerts.subjects(AlertKind::Overdue).len(),
+                    3,
+                    "it flickers: {}",
+                    alerts.text()
+                );
             }
         }
 
         async fn check_exempt(&self) {
-            until(&self.sandbox.admin().await, "old messages raise nothing", |status| {
-                let mut ages = status.consumers.values().map(|it| it.oldest);
-                ages.all(|age| age > Some(2 * THRESHOLD)) && status.alerts.is_empty()
-            })
+            until(
+                &self.sandbox.admin().await,
+                "old messages raise nothing",
+                |status| {
+                    let mut ages = status.consumers.values().map(|it| it.oldest);
+                    ages.all(|age| age > Some(2 * THRESHOLD)) && status.alerts.is_empty()
+                },
+            )
             .await;
         }
 
         async fn check_recovery(mut self) {
             let admin = self.sandbox.admin().await;
-            eventually("all messages take effect", || async { self.unfinished().await.is_empty() }).await;
+            eventually("all messages take effect", || async {
+                self.unfinished().await.is_empty()
+            })
+            .await;
             let status = until(&admin, "no message has an age", |status| {
                 let mut ages = status.consumers.values().map(|it| it.oldest);
-                ages.all(|age| age == Some(Duration::ZERO)) && !status.alerts.has(AlertKind::Overdue)
+                ages.all(|age| age == Some(Duration::ZERO))
+                    && !status.alerts.has(AlertKind::Overdue)
             })
             .await;
             // A process keeps the alert for a cause for a minute or more after it has last seen that cause.

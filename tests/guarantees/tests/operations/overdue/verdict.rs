@@ -139,7 +139,8 @@ async fn processes_that_die_before_their_first_interval_are_a_crash_loop() {
     until_listed(&sandbox, 1, AlertKind::CrashLoop).await;
 
     // The process has not had its first turn, so it now seems to have run for an hour without one.
-    let old = "UPDATE inbox_reports SET report = jsonb_set(report::jsonb, '{uptime,secs}', '3600') WHERE kind = 'process'";
+    let old = "UPDATE inbox_reports SET report = jsonb_set(report::jsonb, '{uptime,secs}', '3600')
+        WHERE kind = 'process'";
     sandbox.run(old).await;
     let stale = until_listed(&sandbox, 1, AlertKind::NotReporting).await;
     assert!(stale.text().contains("are stale"));
