@@ -46,8 +46,9 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
 WHERE {messages}.status IN ('done', 'dead', 'stopped');
 
 -- name: dead_letter
--- Stores a dead letter, or reopens the one with the same entry key if {reopens}. That condition is TRUE after a new
--- failure. For a copy that was not tried, it is that the entry was replayed or discarded.
+-- Stores a dead letter, or reopens the one with the same entry key if {reopens}. After a new failure, that holds
+-- unless the entry has a later version's status or reason.
+-- For a copy that was not tried, it is that the entry was replayed or discarded.
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,

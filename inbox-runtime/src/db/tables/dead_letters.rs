@@ -9,7 +9,7 @@ use super::attempts;
 use super::claim::{BY_KEY, ClaimKey};
 use super::erase::IS_NOT_ERASED;
 use super::filter::{DeadLetterState, Filter};
-use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
+use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id, list};
 use crate::db::driver::query::{Query, Row, all_rows};
 use crate::db::driver::time::microseconds;
 use crate::db::values::content::Content;
@@ -62,8 +62,15 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
                 return Ok(());
             }
         }
+        // A later version's status or reason may say that the message has had an effect. If a copy replaced it with
+        // `unknown_type`, for example, a replay would no longer need force.
+        let may_reopen = &format!(
+            "({0}.{IS_CLOSED_LETTER} OR ({0}.{IS_OPEN_LETTER} AND {0}.reason IN ({1})))",
+            self.table,
+            list(DeadLetterReason::ALL, |reason| format!("'{reason}'"))
+        );
         let reopens = match existing {
-            ExistingEntry::Reopen => "TRUE",
+            ExistingEntry::Reopen => may_reopen,
             ExistingEntry::Leave => &format!("{}.{IS_CLOSED_LETTER}", self.table),
         };
         let insert = Db::sql(self.statements)
@@ -91,8 +98,16 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;
-        if existing == ExistingEntry::Reopen {
-            check_written(stored)?;
+        // Unless that is why nothing was written, acknowledging the message would lose it.
+        if existing == ExistingEntry::Reopen && stored == 0 {
+            let kept = Query::<Db>::new(format!(
+                "SELECT id FROM {} WHERE entry_key = $1 AND NOT {may_reopen}",
+                self.table
+            ));
+            kept.bytes(&letter.entry_key())
+                .uncached()
+                .one(self.conn)
+                .await?;
         }
         if let Some((consumer, id)) = letter.key() {
             let this = DeadLetterRows::<Db>::new(self.conn, self.statements);

@@ -287,6 +287,29 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn an_invalid_copy_does_not_overwrite_an_unknown_reason_or_status() {
+        let sandbox = Db::fresh(4).await;
+        let running = process(&sandbox).register(timed::handler()).start().await;
+        for (id, column) in [("m-1", "reason"), ("m-2", "status")] {
+            // It has no creation time.
+            sandbox.deliver(order(id)).await;
+            let later = format!(
+                "UPDATE inbox_dead_letters SET {column} = 'later' WHERE message_id = '{id}'"
+            );
+            sandbox.run(&later).await;
+            sandbox.deliver(order(id)).await;
+            assert_eq!(
+                sandbox
+                    .count(&format!("inbox_dead_letters WHERE {column} = 'later'"))
+                    .await,
+                1
+            );
+        }
+        running.stop().await;
+        assert_eq!(sandbox.count("inbox_dead_letters").await, 2);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn rewriting_a_record_keeps_its_unknown_fields() {
         let sandbox = Db::fresh(4).await;
         let subscription = json!({ "types": { "*": { "priority": 7 } }, "region": "eu" });
