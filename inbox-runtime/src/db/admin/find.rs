@@ -458,7 +458,10 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
                 _ => RecordKind::Waiting(WaitingState::parse(name)),
             },
         },
-        time: row.time("time_micros")?,
+        // An imported claim may have no time.
+        time: row
+            .optional_time("time_micros")?
+            .unwrap_or(SystemTime::UNIX_EPOCH),
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
         tenant,
         consumer: row.optional_text("consumer_name")?,

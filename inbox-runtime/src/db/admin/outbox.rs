@@ -67,7 +67,10 @@ impl OutboxEntry {
             is_local: row.flag("is_local")?,
             blocked_key: blocked_key.map(|key| without_tenant(&key, tenant.as_deref())),
             tenant,
-            created_at: row.time("created_at_micros")?,
+            // On SQLite, a plain row can have any text there, and an operator must be able to find that row.
+            created_at: row
+                .optional_time("created_at_micros")?
+                .unwrap_or(SystemTime::UNIX_EPOCH),
             attempts: row.integer("attempts")?,
             failure: row.optional_text("failure")?,
         })

@@ -166,7 +166,10 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
         ordering_key: ordering_key.map(|key| without_tenant(&key, tenant.as_deref())),
         tenant,
         attempts: row.optional_as("attempts")?.unwrap_or(0),
-        next_attempt_at: row.time("next_attempt_at_micros")?,
+        // On SQLite, a value that is no time counts as due.
+        next_attempt_at: row
+            .optional_time("next_attempt_at_micros")?
+            .unwrap_or(SystemTime::UNIX_EPOCH),
         failure: row
             .optional_text("last_failure")?
             .filter(|failure| !failure.is_empty()),

@@ -101,7 +101,8 @@ impl Claiming for MySql {
                 None => ExistingClaim::Absent,
                 Some(row) => ExistingClaim::Claim {
                     payload_hash: row.optional_bytes(0)?,
-                    age: row.age(1)?,
+                    // An imported claim may have no time. It is a duplicate all the same.
+                    age: row.optional_age(1)?.unwrap_or_default(),
                 },
             });
         }

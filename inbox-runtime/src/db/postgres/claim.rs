@@ -392,7 +392,8 @@ pub(super) fn read_existing(
         let hash = str_at(row, 1)?;
         let claim = ExistingClaim::Claim {
             payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)),
-            age: row.age(2)?,
+            // An imported claim may have no time. It is a duplicate all the same.
+            age: row.optional_age(2)?.unwrap_or_default(),
         };
         found.insert(str_at(row, 0)?, claim);
     }

@@ -71,7 +71,8 @@ impl Claiming for Sqlite {
         let mut found = HashMap::with_capacity(keys.len());
         for row in select(conn, &statements.sql.existing, keys).await? {
             let payload_hash = row.optional_bytes(1)?;
-            let age = row.age(2)?;
+            // An imported claim may have no time. It is a duplicate all the same.
+            let age = row.optional_age(2)?.unwrap_or_default();
             found.insert(row.text(0)?, ExistingClaim::Claim { payload_hash, age });
         }
         let results = keys

@@ -13,6 +13,7 @@ use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, SourceConfig, Tx, inbox_handler,
 };
 use serde_json::{Value, json};
+use sqlx::Sqlite;
 
 /// New columns with the names that queries use for their own results, or read from another table.
 const NEW_COLUMNS: [(&str, &str); 7] = [
@@ -355,3 +356,34 @@ on_each_database_tiered!(
         );
     }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_that_other_code_has_written_stops_neither_a_duplicate_nor_the_relay() {
+    #[inbox_handler(consumer = "billing")]
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Sqlite>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        bill!(Sqlite, order, id, tx);
+        Ok(())
+    }
+    let sandbox = Sqlite::fresh(8).await;
+    let rows = "INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at)
+        VALUES ('imported', 'billing', 'unknown');
+        INSERT INTO inbox_outbox (message_id, destination, payload, created_at)
+        VALUES ('malformed', 'charges', '', '2027-01-01 16:00:00.1 +0000 UTC');
+        INSERT INTO inbox_outbox (message_id, destination, payload) VALUES ('good', 'charges', '')";
+    sandbox.run(rows).await;
+    let inbox = sandbox.inbox().fast_polls().relay(ELSEWHERE.clone());
+    let running = inbox.register(charge::handler()).start().await;
+    sandbox.deliver(order("imported")).await;
+    for status in ["sent", "dead"] {
+        sandbox
+            .until_count(1, &format!("inbox_outbox WHERE status = '{status}'"))
+            .await;
+    }
+    Box::pin(sandbox.admin().await.status()).await.unwrap();
+    running.stop().await;
+    assert_eq!(sandbox.ledger_total().await, 0);
+}

@@ -18,7 +18,9 @@ pub(in crate::db) fn envelope<Db: Dialect>(
     let mut envelope = Envelope::new(payload).id(row.text("message_id")?);
     envelope.key = row.optional_text("ordering_key")?;
     envelope.message_type = row.optional_text("message_type")?;
-    default_created_at(&mut envelope.headers, row.time("created_at_micros")?);
+    if let Some(time) = row.optional_time("created_at_micros")? {
+        default_created_at(&mut envelope.headers, time);
+    }
     Ok(envelope)
 }
 
@@ -41,6 +43,9 @@ pub(super) fn problem<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Option<String>
             Some(format!(
                 "its ordering_key must be UTF-8 without U+0000, and have at most {MAX_ID_BYTES} bytes"
             ))
+        } else if row.optional_time("created_at_micros")?.is_none() {
+            // SQLite accepts any text.
+            Some("its created_at is not a time; leave that column to its default".to_owned())
         } else {
             None
         },
