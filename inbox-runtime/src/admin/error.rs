@@ -161,8 +161,8 @@ pub enum AdminError {
     },
     /// The message that blocks an ordering key has no open dead letter to replay.
     #[error(
-        "stored message {head} cannot be resumed: its dead letter was deleted or closed manually; skip the message \
-         instead"
+        "stored message {head} cannot be resumed: its dead letter is not open; if a later version has changed it, \
+         use that version's tools, and if it was deleted or closed manually, skip the message"
     )]
     NoDeadLetter {
         /// The id of the stored message.
