@@ -112,6 +112,11 @@ pub(crate) fn release_at<Db: Database>(pool: &Pool<Db>) -> Option<Instant> {
     Instant::now().checked_add(pool.options().get_max_lifetime()? / 10)
 }
 
+/// Returns `true` if a request for another connection would have to wait.
+pub(crate) fn is_full<Db: Database>(pool: &Pool<Db>) -> bool {
+    pool.num_idle() == 0 && pool.size() >= pool.options().get_max_connections()
+}
+
 pub(crate) fn timed_out(what: &str) -> sqlx::Error {
     let text = format!("{what} timed out");
     io::Error::new(io::ErrorKind::TimedOut, text).into()

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use sqlx::{Connection, Database, Pool};
 
+use crate::connection::is_full;
 use crate::db::{Uncached, without_statement_cache};
 
 /// A pool that can be used only [without the statement cache](without_statement_cache).
@@ -20,7 +21,7 @@ impl<Db: Database> UncachedPool<Db> {
 
     /// Returns `true` if a request for another connection would have to wait.
     pub(super) fn is_exhausted(&self) -> bool {
-        self.0.num_idle() == 0 && self.0.size() >= self.0.options().get_max_connections()
+        is_full(&self.0)
     }
 
     pub(super) fn with<'a, F: Future + Send + 'a>(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::connection::{Checkout, STATEMENT_LIMIT, with_timeout};
+use crate::connection::{Checkout, STATEMENT_LIMIT, is_full, with_timeout};
 use crate::context::Context;
 use crate::db::InboxDatabase;
 use crate::observe::AlertKind;
@@ -37,13 +37,12 @@ pub(super) async fn connect_if_exhausted<Db: InboxDatabase>(
 }
 
 async fn is_exhausted<Db: InboxDatabase>(pool: &Pool<Db>) -> bool {
-    let is_full = || pool.num_idle() == 0 && pool.size() >= pool.options().get_max_connections();
-    is_full()
+    is_full(pool)
         && matches!(
             timeout(POOL_WAIT, pool.acquire()).await,
             Err(_) | Ok(Err(sqlx::Error::PoolTimedOut))
         )
-        && is_full()
+        && is_full(pool)
 }
 
 async fn connect<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Checkout<Db>> {
