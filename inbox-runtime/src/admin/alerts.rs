@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Admin, AdminError};
-use crate::db::InboxDatabase;
+use crate::db::{ConsumerRow, InboxDatabase};
 use crate::maintenance::{nodes, partitions};
 use crate::observe::{Alert, AlertKind, Subject};
 use crate::reports::documents::ProcessReport;
@@ -29,13 +29,14 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Finds paused consumers and problems with partitions.
     pub(super) async fn consumer_alerts(
         &self,
+        records: &[ConsumerRow],
         running: &[&ProcessReport],
     ) -> Result<Vec<Alert>, AdminError> {
         let mut alerts = Vec::new();
-        for record in self.consumers().await? {
+        for record in records {
             let name = &record.name;
             if record.paused_at.is_some() {
-                let by = record.paused_by.unwrap_or_default();
+                let by = record.paused_by.as_deref().unwrap_or_default();
                 let effect = match stopped_with(name, running) {
                     others if others.is_empty() => String::new(),
                     others => format!(", which also stops {}", list(others.into_iter())),

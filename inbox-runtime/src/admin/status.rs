@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
 use super::{Admin, AdminError, CatchUp, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
-use crate::db::{InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
+use crate::db::{ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
 use crate::observe::{Alert, AlertKind, IgnoredMessages};
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::reporter::measure;
@@ -184,7 +184,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                 .map(|it| it.written_at),
         };
         let alerts = self
-            .alerts(facts, node_alert, &activity.behind)
+            .alerts(facts, &records, node_alert, &activity.behind)
             .boxed()
             .await?;
         for (name, consumer) in &mut activity.consumers {
@@ -234,12 +234,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     async fn alerts(
         &self,
         facts: &Facts<'_>,
+        records: &[ConsumerRow],
         node_alert: Option<Alert>,
         behind: &BTreeMap<String, String>,
     ) -> Result<Vec<Alert>, AdminError> {
         let mut found = Vec::from_iter(node_alert);
         found.extend(self.gap_alerts().await?);
-        found.extend(self.consumer_alerts(&facts.running()).await?);
+        found.extend(self.consumer_alerts(records, &facts.running()).await?);
         let mut alerts = judge(facts, found);
         for alert in alerts.iter_mut().filter(|it| it.kind == AlertKind::Behind) {
             let explanation = alert
