@@ -223,8 +223,7 @@ impl<Db: InboxDatabase> Job<Db> {
             }
             _ => Setback::Failed,
         };
-        let history = &mut self.history;
-        history.is_wait_requested = setback == Setback::Requested;
+        let history = &self.history;
         if let Some(held) = &history.held {
             let delay = after.unwrap_or_default();
             held.record_retry(

@@ -248,7 +248,7 @@ pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Du
         if let (Some(error), Some(row)) = (job.history.last_error.take(), job.row()) {
             row.last_error.get_or_init(|| error);
             row.is_wait_requested
-                .store(job.history.is_wait_requested, Relaxed);
+                .store(job.history.is_wait_requested(), Relaxed);
         }
         let (receipt, disposition) = job.receipt.close(Disposition::Nack { delay })?;
         Some((job.route, receipt, disposition))

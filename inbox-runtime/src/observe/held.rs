@@ -226,6 +226,11 @@ impl HeldMessage {
         self.all.lock().entries[self.index].since.elapsed()
     }
 
+    pub(crate) fn last_setback(&self) -> Option<Setback> {
+        let (setback, _) = self.all.lock().entries[self.index].retry?;
+        Some(setback)
+    }
+
     pub(crate) fn record_run(&self, timeout: Duration) {
         let now = Instant::now();
         let entry = &mut self.all.lock().entries[self.index];

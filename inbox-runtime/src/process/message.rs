@@ -12,7 +12,7 @@ use super::response::SavedResponse;
 use crate::backoff::{self, PERSISTENT_AFTER};
 use crate::context::Context;
 use crate::db::{ClaimMark, Content, FailureText, InboxDatabase, Lease, RowKind};
-use crate::observe::{Counters, Event, HeldMessage};
+use crate::observe::{Counters, Event, HeldMessage, Setback};
 
 pub(crate) struct Message<'a> {
     pub(crate) content: Content<'a>,
@@ -206,8 +206,6 @@ impl<'a> Message<'a> {
 pub(crate) struct History {
     /// Shows the message's age to operators while this process has it.
     pub(crate) held: Option<HeldMessage>,
-    /// Whether the handler asked for the delay after the last try.
-    pub(crate) is_wait_requested: bool,
     /// When the message first failed, if known.
     pub(crate) failing_since: Option<Instant>,
     /// The error of the last failed try, whether or not it cost an attempt.
@@ -225,6 +223,11 @@ pub(crate) struct History {
 }
 
 impl History {
+    /// Returns `true` if the handler asked for the delay after the last try.
+    pub(crate) fn is_wait_requested(&self) -> bool {
+        self.held.as_ref().and_then(HeldMessage::last_setback) == Some(Setback::Requested)
+    }
+
     /// Returns `true` if this process holds state that it has not written to the database yet.
     pub(crate) const fn has_unwritten_state(&self) -> bool {
         self.has_open_start || self.in_doubt.is_some()

@@ -51,7 +51,7 @@ pub(crate) async fn park<Db: InboxDatabase>(
         .unwrap_or_default();
     let delay = Delay {
         time: delay,
-        is_requested: history.is_wait_requested,
+        is_requested: history.is_wait_requested(),
     };
     let parking = rows.park(&waiting, age, delay, history.last_error.as_ref());
     storing::<Db, _>(&member.message, PARKING, parking).await?;
