@@ -35,6 +35,8 @@ use crate::error::BoxError;
 ///   failed because of a server error. A nack returns its actual result. An ack returns `Ok` and is sent together with
 ///   the acks of other calls.
 /// - **JetStream and Redis** settle one message or a list of messages per request. The adapter sends them all together.
+///   A nack returns its actual result. An ack returns `Ok` before the broker has confirmed it, unless the assignment
+///   is stopping.
 #[async_trait]
 pub trait Settle: Send + Sync {
     /// Acks or nacks each delivery, and returns one result per delivery in the same order.

@@ -70,7 +70,7 @@ pub(super) async fn open(
         lease: is_extended.then(|| info.ack_wait()),
         ..PullOptions::default()
     };
-    let state = PullState::new(prefetch);
+    let state = PullState::new(prefetch, prefetch);
     let consumer = Arc::new(Consumer {
         state: Arc::clone(&state),
         connection,
@@ -143,14 +143,38 @@ impl PullBroker for Consumer {
         subscription.map_or(0, |subscription| subscription.requested)
     }
 
-    async fn ack(&self, replies: Vec<Subject>) -> SettleResults {
-        let ack = |reply| self.settle(reply, ACK.to_owned());
-        join_all(replies.into_iter().map(ack)).await
+    async fn ack(self: Arc<Self>, replies: Vec<Subject>) {
+        let permit = self.state.unconfirmed.reserve(replies.len()).await;
+        // The consumer may have been recreated during that wait, and would apply these acks to other messages.
+        if self.state.ended.is_cancelled() {
+            return;
+        }
+        tokio::spawn(async move {
+            let ack = |reply| self.settle(reply, ACK.to_owned());
+            let results = join_all(replies.into_iter().map(ack)).await;
+            if let Some(error) = results.into_iter().find_map(Result::err) {
+                log_limited!(
+                    warn,
+                    &self.id.name,
+                    stream = %self.id.stream,
+                    consumer = %self.id.name,
+                    error = &error as &dyn std::error::Error,
+                    "an ack was not confirmed; its message may be redelivered"
+                );
+            }
+            drop(permit);
+        });
     }
 
     async fn nack(&self, replies: Vec<(Subject, Duration)>) -> SettleResults {
         let _allowed = self.nacks.read().await;
-        let nack = |(reply, delay)| self.settle(reply, nak(delay));
+        let nack = |(reply, delay)| {
+            let nacking = self
+                .state
+                .ended
+                .run_until_cancelled(self.settle(reply, nak(delay)));
+            nacking.map(|result| result.unwrap_or(Err(SettleError::Gone)))
+        };
         join_all(replies.into_iter().map(nack)).await
     }
 
@@ -313,21 +337,18 @@ impl Consumer {
 
     /// Sends an ack or a nack and waits for the server's confirmation, because a plain one can be lost unnoticed.
     async fn settle(&self, reply: Subject, body: String) -> Result<(), SettleError> {
-        let request = self.connection.client.request(reply, body.into());
-        let confirmed = self.state.ended.run_until_cancelled(request).await;
+        let confirmed = self.connection.client.request(reply, body.into()).await;
         self.unsettled_recovered
             .send_if_modified(|count| std::mem::replace(count, count.saturating_sub(1)) == 1);
         match confirmed {
-            Some(Ok(_)) => Ok(()),
-            Some(Err(error)) if !self.is_disconnected() => {
-                Err(SettleError::Failed(match error.kind() {
-                    RequestErrorKind::NoResponders => {
-                        format!("the {} no longer exists", self.id).into()
-                    }
-                    _ => error.into(),
-                }))
-            }
-            _ => Err(SettleError::Gone),
+            Ok(_) => Ok(()),
+            Err(error) if !self.is_disconnected() => Err(SettleError::Failed(match error.kind() {
+                RequestErrorKind::NoResponders => {
+                    format!("the {} no longer exists", self.id).into()
+                }
+                _ => error.into(),
+            })),
+            Err(_) => Err(SettleError::Gone),
         }
     }
 

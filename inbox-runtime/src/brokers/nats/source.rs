@@ -47,8 +47,10 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// # Acks and retries
 ///
 /// A message is acked after it is processed, recognized as a duplicate, [parked](crate::guide::glossary) or
-/// dead-lettered. The inbox waits for the server to confirm each ack. It never terminates a message, because the dead
-/// letter holds everything needed to replay it.
+/// dead-lettered. The inbox never terminates a message, because the dead letter holds everything needed to replay it.
+///
+/// Workers do not wait for the server to confirm an ack, but a shutdown does. Up to `prefetch` acks can be unconfirmed,
+/// so the server may count twice that many pending messages. An ack that fails is logged, and causes a duplicate.
 ///
 /// When a handler fails, the message is nacked if its retry delay is at most [`max_delay`](Self::max_delay), and parked
 /// otherwise. A message that could not be attempted waits in memory, for example during an outage or while another

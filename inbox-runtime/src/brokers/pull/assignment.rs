@@ -20,6 +20,9 @@ use crate::brokers::common::NACK;
 /// How long a stop waits for open fetches. A fetch that has messages returns sooner.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a stop waits for the confirmations of earlier acks. The inbox gives the whole stop five seconds.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Starts fetching. Dropping both halves of the assignment ends its tasks.
 pub(crate) fn open<B: PullBroker>(
     broker: Arc<B>,
@@ -150,7 +153,10 @@ impl<B: PullBroker> Settle for Settler<B> {
         for (index, (token, disposition)) in dispositions.into_iter().enumerate() {
             match (settling.take(&token), disposition) {
                 (None, _) => {}
-                (Some(handle), Disposition::Ack) => acks.push((index, handle)),
+                (Some(handle), Disposition::Ack) => {
+                    acks.push(handle);
+                    results[index] = Ok(());
+                }
                 (Some(handle), Disposition::Nack { delay: Some(delay) }) => {
                     nacks.push((index, (handle, delay)));
                 }
@@ -158,13 +164,16 @@ impl<B: PullBroker> Settle for Settler<B> {
                 (Some(handle), _) => nacks.push((index, (handle, Duration::ZERO))),
             }
         }
-        let (acked, acks): (Vec<_>, Vec<_>) = acks.into_iter().unzip();
         let (nacked, nacks): (Vec<_>, Vec<_>) = nacks.into_iter().unzip();
         let acking = async {
             if acks.is_empty() {
-                return Vec::new();
+                return;
             }
-            self.broker.ack(acks).await
+            Arc::clone(&self.broker).ack(acks).await;
+            if self.state.stopped.is_cancelled() {
+                // The process may exit right after this.
+                self.state.unconfirmed.wait().await;
+            }
         };
         let nacking = async {
             if nacks.is_empty() {
@@ -173,9 +182,8 @@ impl<B: PullBroker> Settle for Settler<B> {
             self.state.wait_for_extension().await;
             self.broker.nack(nacks).await
         };
-        let (acks, nacks) = tokio::join!(acking, nacking);
-        let acks = acked.into_iter().zip(acks);
-        for (index, result) in acks.chain(nacked.into_iter().zip(nacks)) {
+        let ((), nacks) = tokio::join!(acking, nacking);
+        for (index, result) in nacked.into_iter().zip(nacks) {
             results[index] = result;
         }
         results
@@ -208,9 +216,19 @@ impl<B: PullBroker> Deliveries for Receiver<B> {
         let Some(fetcher) = self.fetcher.take() else {
             return;
         };
-        self.settler.state.stopped.cancel();
+        let Settler { broker, state } = &*self.settler;
+        state.stopped.cancel();
         // Wait before nacking, because an open fetch would receive the nacked messages again.
-        let _ = tokio::join!(self.settler.broker.stop(), timeout(STOP_TIMEOUT, fetcher));
+        let (confirmed, ..) = tokio::join!(
+            timeout(CONFIRMATION_TIMEOUT, state.unconfirmed.wait()),
+            broker.stop(),
+            timeout(STOP_TIMEOUT, fetcher)
+        );
+        if confirmed.is_err() {
+            tracing::warn!(
+                "the broker did not confirm the last acks; their messages may be redelivered"
+            );
+        }
         let untaken = std::iter::from_fn(|| self.fetched.try_recv().ok());
         let untaken = untaken.map(|delivery| (delivery.token, NACK)).collect();
         self.settler.settle(untaken).await;

@@ -2,18 +2,22 @@
 //!
 //! An adapter implements [`PullBroker`] and calls [`open`]. The loop fetches up to the prefetch, extends the leases of
 //! unsettled messages, and settles each message once. When it stops, it nacks the messages that the inbox has not
-//! received yet.
+//! received yet, and waits until the broker has confirmed its acks.
 
+mod acks;
 mod assignment;
 mod state;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_core::adapter::{Delivery, SettleError};
 
+#[cfg(feature = "sqs")]
+pub(super) use acks::AckPermit;
 pub(super) use assignment::open;
 pub(super) use state::PullState;
 
@@ -43,8 +47,10 @@ pub(super) trait PullBroker: Send + Sync + 'static {
         0
     }
 
-    /// Acknowledges messages.
-    async fn ack(&self, handles: Vec<Self::Handle>) -> SettleResults;
+    /// Starts to acknowledge messages, and returns without waiting for the broker.
+    ///
+    /// Until the broker responds, the acks must hold a permit of [`PullState::unconfirmed`]. Failures must be logged.
+    async fn ack(self: Arc<Self>, handles: Vec<Self::Handle>);
 
     /// Asks the broker to redeliver each message after its delay.
     async fn nack(&self, handles: Vec<(Self::Handle, Duration)>) -> SettleResults;

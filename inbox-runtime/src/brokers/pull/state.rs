@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::acks::UnconfirmedAcks;
 use crate::brokers::common::{MAX_UNSETTLED_BYTES, lock, size_in_memory};
 
 /// The state of one assignment. `H` is the broker's handle of a delivery.
@@ -18,6 +19,7 @@ pub(crate) struct PullState<H> {
     pub(crate) ended: CancellationToken,
     /// Cancelled when no more messages are wanted: on a stop, and together with `ended`.
     pub(crate) stopped: CancellationToken,
+    pub(crate) unconfirmed: UnconfirmedAcks,
     /// Locked while an extension is being sent.
     pub(super) extending: tokio::sync::Mutex<()>,
     pub(super) room_freed: Notify,
@@ -35,10 +37,11 @@ struct Slots<H> {
 }
 
 impl<H: Clone> PullState<H> {
-    pub(crate) fn new(prefetch: NonZeroUsize) -> Arc<Self> {
+    pub(crate) fn new(prefetch: NonZeroUsize, max_unconfirmed: NonZeroUsize) -> Arc<Self> {
         let ended = CancellationToken::new();
         Arc::new(Self {
             stopped: ended.child_token(),
+            unconfirmed: UnconfirmedAcks::new(max_unconfirmed),
             ended,
             extending: tokio::sync::Mutex::default(),
             room_freed: Notify::new(),

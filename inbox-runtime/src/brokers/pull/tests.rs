@@ -16,8 +16,8 @@ use crate::brokers::common::{MAX_UNSETTLED_BYTES, NACK, lock, next_token};
 const ROUND_TRIP: Duration = Duration::from_secs(1);
 
 /// An endless queue that logs each request when it completes.
-#[derive(Default)]
 struct Fake {
+    state: Arc<PullState<u32>>,
     payload: Bytes,
     delivered: AtomicU32,
     log: Mutex<Vec<String>>,
@@ -53,9 +53,13 @@ impl PullBroker for Fake {
         Ok((0..limit).map(message).collect())
     }
 
-    async fn ack(&self, handles: Vec<u32>) -> SettleResults {
-        let entry = format!("ack {handles:?}");
-        self.request(entry, ROUND_TRIP, handles.len()).await
+    async fn ack(self: Arc<Self>, handles: Vec<u32>) {
+        let permit = self.state.unconfirmed.reserve(handles.len()).await;
+        tokio::spawn(async move {
+            self.request(format!("ack {handles:?}"), ROUND_TRIP, 0)
+                .await;
+            drop(permit);
+        });
     }
 
     async fn nack(&self, handles: Vec<(u32, Duration)>) -> SettleResults {
@@ -72,8 +76,18 @@ impl PullBroker for Fake {
 }
 
 fn start(prefetch: usize, options: PullOptions) -> (Arc<Fake>, Assignment) {
-    let broker = Arc::new(Fake::default());
-    let state = PullState::new(NonZeroUsize::new(prefetch).unwrap());
+    start_with(Bytes::new(), prefetch, options)
+}
+
+fn start_with(payload: Bytes, prefetch: usize, options: PullOptions) -> (Arc<Fake>, Assignment) {
+    let prefetch = NonZeroUsize::new(prefetch).unwrap();
+    let state = PullState::new(prefetch, prefetch);
+    let broker = Arc::new(Fake {
+        state: Arc::clone(&state),
+        payload,
+        delivered: AtomicU32::new(0),
+        log: Mutex::default(),
+    });
     (Arc::clone(&broker), open(broker, state, options))
 }
 
@@ -92,10 +106,11 @@ async fn a_slot_is_refilled_after_its_ack_and_a_small_fetch_lingers() {
     for _ in 0..3 {
         let ack = (next(&mut assignment).await, Disposition::Ack);
         assignment.settle.settle(vec![ack]).await;
+        sleep(ROUND_TRIP * 2).await;
     }
     assert_eq!(
         broker.requests(ROUND_TRIP).await,
-        ["fetch 4", "ack [0]", "ack [1]", "fetch 2", "ack [2]"]
+        ["fetch 4", "ack [0]", "fetch 2", "ack [1]", "ack [2]"]
     );
     assert_eq!(broker.requests(ROUND_TRIP * 100).await, ["fetch 1"]);
 }
@@ -122,18 +137,43 @@ async fn no_extension_reaches_the_broker_after_a_nack() {
 
 #[tokio::test(start_paused = true)]
 async fn large_messages_stop_the_fetching_before_the_prefetch_is_full() {
-    let broker = Arc::new(Fake {
-        payload: vec![0; MAX_UNSETTLED_BYTES / 2].into(),
-        ..Fake::default()
-    });
+    let payload = vec![0; MAX_UNSETTLED_BYTES / 2].into();
     let options = PullOptions {
         max_batch: 1,
         ..PullOptions::default()
     };
-    let state = PullState::new(NonZeroUsize::new(10).unwrap());
-    let mut assignment = open(Arc::clone(&broker), state, options);
+    let (broker, mut assignment) = start_with(payload, 10, options);
     assert_eq!(broker.requests(ROUND_TRIP).await, ["fetch 1"; 2]);
     let ack = (next(&mut assignment).await, Disposition::Ack);
     assignment.settle.settle(vec![ack]).await;
-    assert_eq!(broker.requests(ROUND_TRIP).await, ["ack [0]", "fetch 1"]);
+    assert_eq!(
+        broker.requests(ROUND_TRIP * 2).await,
+        ["fetch 1", "ack [0]"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn acks_wait_for_confirmations_only_at_their_limit_and_after_a_stop() {
+    let (broker, mut assignment) = start(2, PullOptions::default());
+    let confirmed = || {
+        lock(&broker.log)
+            .iter()
+            .filter(|it| it.starts_with("ack"))
+            .count()
+    };
+    for is_over_limit in [false, false, true] {
+        let ack = (next(&mut assignment).await, Disposition::Ack);
+        assignment.settle.settle(vec![ack]).await;
+        assert_eq!(confirmed() > 0, is_over_limit);
+    }
+
+    // With the whole prefetch taken, the stop has nothing to nack, which would also take a round trip.
+    let in_flight = [next(&mut assignment).await, next(&mut assignment).await];
+    assignment.deliveries.stop().await;
+    assert_eq!(confirmed(), 3);
+    assignment
+        .settle
+        .settle(in_flight.map(|token| (token, Disposition::Ack)).into())
+        .await;
+    assert_eq!(confirmed(), 4);
 }

@@ -15,6 +15,7 @@ use super::group::{Group, START};
 use super::message::Entry;
 use crate::brokers::common::{lock, next_token};
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
+use crate::log_limit::log_limited;
 
 /// The maximum time that a read blocks, and therefore the maximum time between scans for expired leases.
 const MAX_BLOCK: Duration = Duration::from_secs(5);
@@ -38,7 +39,7 @@ pub(super) fn open(
         linger: Duration::from_millis(10),
         ..PullOptions::default()
     };
-    let state = PullState::new(prefetch);
+    let state = PullState::new(prefetch, prefetch);
     let consumer = Consumer {
         state: Arc::clone(&state),
         group,
@@ -116,18 +117,13 @@ impl Consumer {
         format!("lost {}: {error}", self.group)
     }
 
-    /// Ends the assignment if a command for `count` entries failed.
-    fn check(&self, count: usize, result: &RedisResult<()>) -> SettleResults {
-        if let Err(error) = result {
+    async fn set_idle(&self, ids: &[String], idle: Duration) -> SettleResults {
+        let result = self.group.set_idle(&mut self.conn.clone(), ids, idle).await;
+        if let Err(error) = &result {
             self.state.fail(self.describe(error));
         }
         let each = |_| result.as_ref().copied().map_err(|_| SettleError::Gone);
-        (0..count).map(each).collect()
-    }
-
-    async fn set_idle(&self, ids: &[String], idle: Duration) -> SettleResults {
-        let result = self.group.set_idle(&mut self.conn.clone(), ids, idle).await;
-        self.check(ids.len(), &result)
+        ids.iter().map(each).collect()
     }
 }
 
@@ -157,9 +153,22 @@ impl PullBroker for Consumer {
         Ok(entries.into_iter().map(deliver).collect())
     }
 
-    async fn ack(&self, ids: Vec<String>) -> SettleResults {
-        let result = self.group.ack(&mut self.conn.clone(), &ids).await;
-        self.check(ids.len(), &result)
+    async fn ack(self: Arc<Self>, ids: Vec<String>) {
+        let permit = self.state.unconfirmed.reserve(ids.len()).await;
+        tokio::spawn(async move {
+            if let Err(error) = self.group.ack(&mut self.conn.clone(), &ids).await {
+                log_limited!(
+                    warn,
+                    &self.group.stream,
+                    stream = %self.group.stream,
+                    group = %self.group.name,
+                    %error,
+                    "an ack was not confirmed; its message may be redelivered"
+                );
+                self.state.fail(self.describe(&error));
+            }
+            drop(permit);
+        });
     }
 
     /// Expires the leases. Redis cannot delay an entry.

@@ -64,6 +64,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// # Trimming
 ///
+/// Workers do not wait for the response to `XACK`, but a shutdown does. Up to `prefetch` acks can be unconfirmed. An
+/// ack that fails is logged, and causes a duplicate.
+///
 /// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
 /// [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window). The inbox raises an alert if unread or
 /// pending entries are trimmed. See also [Durability](Redis#durability).

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use aws_sdk_sqs::types::Message;
 use futures_util::future::join_all;
 use inbox_core::adapter::{Assignment, SettleError};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::broker::{BATCH, Failure, is_fifo};
@@ -16,14 +16,13 @@ use super::message::delivery;
 use super::queue::{Queue, RESPONSE_TIMEOUT};
 use super::receipts::{EntryResults, Receipt, with_retries};
 use crate::brokers::common::next_token;
-use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
+use crate::brokers::pull::{
+    self, AckPermit, Fetched, PullBroker, PullOptions, PullState, SettleResults,
+};
 use crate::log_limit::log_limited;
 
 /// Acks wait while this many deletes are unconfirmed.
-const MAX_DELETES: u32 = 200;
-
-/// How long a stop waits for the deletes of earlier acks.
-const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_DELETES: NonZeroUsize = NonZeroUsize::new(200).unwrap();
 
 /// Starts consuming with long polls of `wait`.
 pub(super) fn open(
@@ -44,7 +43,7 @@ pub(super) fn open(
         max_fetches: 16,
         long_poll: wait,
     };
-    let state = PullState::new(prefetch);
+    let state = PullState::new(prefetch, MAX_DELETES);
     let (deletes, acked) = mpsc::unbounded_channel();
     let consumer = Arc::new(Consumer {
         state: Arc::clone(&state),
@@ -52,7 +51,6 @@ pub(super) fn open(
         keeps_sns_envelopes,
         wait,
         visibility,
-        deleting: Semaphore::new(MAX_DELETES as usize),
         deletes,
     });
     tokio::spawn(Arc::clone(&consumer).batch_deletes(acked, linger));
@@ -65,9 +63,7 @@ struct Consumer {
     keeps_sns_envelopes: bool,
     wait: Duration,
     visibility: Duration,
-    /// A delete holds a permit from its ack until SQS responds.
-    deleting: Semaphore,
-    deletes: mpsc::UnboundedSender<Receipt>,
+    deletes: mpsc::UnboundedSender<(Receipt, AckPermit)>,
 }
 
 #[async_trait]
@@ -98,21 +94,12 @@ impl PullBroker for Consumer {
         Ok(received?.into_iter().map(deliver).collect())
     }
 
-    /// Does not wait for the deletes: they take longer than most transactions, and their success proves nothing.
-    async fn ack(&self, receipts: Vec<Receipt>) -> SettleResults {
-        let results = receipts.iter().map(|_| Ok(())).collect();
+    async fn ack(self: Arc<Self>, receipts: Vec<Receipt>) {
         for receipt in receipts {
-            if let Ok(permit) = self.deleting.acquire().await
-                && self.deletes.send(self.latest(receipt)).is_ok()
-            {
-                permit.forget();
-            }
+            let permit = self.state.unconfirmed.reserve(1).await;
+            // This fails only if the assignment has ended.
+            let _ = self.deletes.send((self.latest(receipt), permit));
         }
-        if self.state.stopped.is_cancelled() {
-            // The process may exit right after this.
-            self.wait_for_deletes().await;
-        }
-        results
     }
 
     async fn nack(&self, changes: Vec<(Receipt, Duration)>) -> SettleResults {
@@ -127,10 +114,6 @@ impl PullBroker for Consumer {
         let timed_out = vec![Err(Failure::timed_out(limit)); receipts.len()];
         let results = timeout(limit, self.hide_all(receipts, self.visibility)).await;
         self.report("kept invisible", results.unwrap_or(timed_out));
-    }
-
-    async fn stop(&self) {
-        let _ = timeout(STOP_TIMEOUT, self.wait_for_deletes()).await;
     }
 }
 
@@ -150,14 +133,10 @@ impl Consumer {
         self.state.unsettled(is_later).pop().unwrap_or(receipt)
     }
 
-    async fn wait_for_deletes(&self) {
-        drop(self.deleting.acquire_many(MAX_DELETES).await);
-    }
-
     /// Sends deletes in batches. Messages that were acked before the assignment ended are still deleted.
     async fn batch_deletes(
         self: Arc<Self>,
-        mut acked: mpsc::UnboundedReceiver<Receipt>,
+        mut acked: mpsc::UnboundedReceiver<(Receipt, AckPermit)>,
         linger: Duration,
     ) {
         loop {
@@ -181,7 +160,8 @@ impl Consumer {
         }
     }
 
-    async fn delete(self: Arc<Self>, batch: Vec<Receipt>) {
+    async fn delete(self: Arc<Self>, batch: Vec<(Receipt, AckPermit)>) {
+        let (batch, _permits): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let send = |receipts: Vec<Receipt>| {
             let latest = receipts.into_iter().map(|receipt| self.latest(receipt));
             self.queue.delete(latest.collect())
@@ -195,7 +175,6 @@ impl Consumer {
             ));
         }
         self.report("deleted", results);
-        self.deleting.add_permits(batch.len());
     }
 
     async fn hide(&self, changes: &[(Receipt, Duration)]) -> EntryResults {

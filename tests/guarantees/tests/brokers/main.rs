@@ -22,6 +22,7 @@ mod signed_ids;
 mod sqs;
 mod support;
 mod surroundings;
+mod unconfirmed_acks;
 mod webhooks;
 
 mod slow {

@@ -290,7 +290,7 @@ async fn a_message_that_used_up_its_attempts_is_a_dead_letter_before_it_is_acked
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_more_than_the_prefetch_is_ever_unacked() {
+async fn no_more_than_the_prefetch_is_ever_in_flight() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::new(json!({})).await;
     let runs = Runs::new();
@@ -315,7 +315,8 @@ async fn no_more_than_the_prefetch_is_ever_unacked() {
         runs.pass(1);
         most = most.max(stream.seen().await.unacked);
     }
-    assert_eq!(most, 6, "by the server's own count");
+    // The server also counts up to six acks that it has yet to confirm.
+    assert!((6..=12).contains(&most), "{most}");
     assert_eq!(record.max_outstanding(), 6);
     running.stop().await;
     stream.until_all_acked().await;
