@@ -3,6 +3,7 @@
 //! [`Storage`] is the whole interface. It has a supertrait for each file in a database's folder, because one `impl`
 //! cannot span files. They all build on [`Dialect`], the syntax of the SQL that the databases share.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::future::{pending, ready};
 use std::sync::Arc;
@@ -25,7 +26,9 @@ use super::startup::migrate::MigrationError;
 use super::tables::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed};
 use super::tables::partitions::{Coverage, Partition};
 use super::tables::steps::{StepState, StepWrite};
-use super::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows};
+use super::tables::stored::{
+    FirstRow, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows,
+};
 use super::values::obstacle::Obstacle;
 use super::worker::commit::{CommitOutcome, CommitRequest};
 use super::worker::durability::{Replication, Server};
@@ -385,12 +388,12 @@ pub(crate) trait Storing: Sessions {
         terms: &LeaseTerms<'_>,
     ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send;
 
-    /// Returns the oldest waiting row of each of these keys that has no head.
-    fn next_heads(
+    /// Returns the first row of each of these ordering keys that has an unfinished one.
+    fn first_rows(
         rows: &mut StoredRows<'_, Self>,
         consumer: &str,
-        keys: &[&str],
-    ) -> impl Future<Output = sqlx::Result<Vec<i64>>> + Send;
+        keys: &BTreeSet<&str>,
+    ) -> impl Future<Output = sqlx::Result<Vec<FirstRow>>> + Send;
 
     /// Whether the database supports notifications. If not, `notify` and `listen` do nothing.
     const HAS_NOTIFY: bool = false;

@@ -1,5 +1,6 @@
 //! Stored messages on MariaDB and MySQL. Only the search for heads differs from the shared SQL.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sqlx::MySql;
@@ -9,8 +10,7 @@ use crate::db::database::{Backend, Storing};
 use crate::db::driver::query::all_rows;
 use crate::db::tables::stored::order::select_head;
 use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
-use crate::db::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
-use crate::db::values::status::MessageStatus::{self, Waiting};
+use crate::db::tables::stored::{FirstRow, LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for MySql {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
@@ -27,23 +27,21 @@ impl Storing for MySql {
 
     /// Uses one statement per key, because in a subquery MySQL would read all of the key's rows. The statements are not
     /// prepared, because MariaDB reads all of a key's done rows when it reuses a prepared statement.
-    async fn next_heads(
+    async fn first_rows(
         rows: &mut StoredRows<'_, Self>,
         consumer: &str,
-        keys: &[&str],
-    ) -> sqlx::Result<Vec<i64>> {
+        keys: &BTreeSet<&str>,
+    ) -> sqlx::Result<Vec<FirstRow>> {
         // Well below the smallest usual `max_allowed_packet`.
         const KEYS_PER_QUERY: usize = 256;
-        let (consumer, mut heads) = (binary(consumer), Vec::new());
-        for keys in keys.chunks(KEYS_PER_QUERY) {
+        let (consumer, mut found) = (binary(consumer), Vec::new());
+        for keys in Vec::from_iter(keys).chunks(KEYS_PER_QUERY) {
             let select = |key| select_head(rows.table, &consumer, &binary(key));
             let selects = Vec::from_iter(keys.iter().map(select)).join("; ");
             for first in all_rows::<Self>(rows.conn, selects).await? {
-                if MessageStatus::read(&first)? == Some(Waiting) {
-                    heads.push(first.integer(0)?);
-                }
+                found.push(FirstRow::read(&first)?);
             }
         }
-        Ok(heads)
+        Ok(found)
     }
 }

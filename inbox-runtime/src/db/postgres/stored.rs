@@ -1,5 +1,7 @@
 //! Stored messages on PostgreSQL. Advancing ordering keys and leasing share one round trip.
 
+use std::collections::BTreeSet;
+
 use inbox_core::__internal::channel;
 use inbox_core::schema::TableKind;
 use sqlx::postgres::{PgListener, PgPoolOptions};
@@ -19,9 +21,8 @@ use crate::db::tables::claim::{ClaimKey, ExistingClaim};
 use crate::db::tables::stored::lease::Nonce;
 use crate::db::tables::stored::order::{order_lock, select_head};
 use crate::db::tables::stored::{
-    LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
+    FirstRow, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
 };
-use crate::db::values::status::MessageStatus::Waiting;
 
 impl Storing for Postgres {
     fn find_copies<'a>(
@@ -112,18 +113,18 @@ impl Storing for Postgres {
             .collect()
     }
 
-    async fn next_heads(
+    async fn first_rows(
         rows: &mut StoredRows<'_, Self>,
         consumer: &str,
-        keys: &[&str],
-    ) -> sqlx::Result<Vec<i64>> {
+        keys: &BTreeSet<&str>,
+    ) -> sqlx::Result<Vec<FirstRow>> {
         let select = format!(
-            "SELECT id FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first WHERE status = {Waiting}",
+            "SELECT id, status FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first",
             keys = texts(keys.iter().copied().map(Some)),
             first = select_head(rows.table, &text(consumer).to_string(), "asked.key"),
         );
-        let heads = all_rows::<Self>(rows.conn, select).await?;
-        heads.iter().map(|head| head.integer(0)).collect()
+        let found = all_rows::<Self>(rows.conn, select).await?;
+        found.iter().map(FirstRow::read).collect()
     }
 
     const HAS_NOTIFY: bool = true;

@@ -1,5 +1,6 @@
 //! Stored messages on SQLite, which uses only the shared SQL.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sqlx::Sqlite;
@@ -8,8 +9,7 @@ use crate::db::database::{Backend, Storing};
 use crate::db::driver::query::Query;
 use crate::db::tables::stored::order::select_head;
 use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
-use crate::db::tables::stored::{LeaseTerms, LeasedMessage, NewMessage, StoredRows};
-use crate::db::values::status::MessageStatus::{self, Waiting};
+use crate::db::tables::stored::{FirstRow, LeaseTerms, LeasedMessage, NewMessage, StoredRows};
 
 impl Storing for Sqlite {
     async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
@@ -24,20 +24,18 @@ impl Storing for Sqlite {
         lease_rowwise(backend, &statements.rowwise_sql, terms).await
     }
 
-    async fn next_heads(
+    async fn first_rows(
         rows: &mut StoredRows<'_, Self>,
         consumer: &str,
-        keys: &[&str],
-    ) -> sqlx::Result<Vec<i64>> {
-        let mut heads = Vec::new();
+        keys: &BTreeSet<&str>,
+    ) -> sqlx::Result<Vec<FirstRow>> {
+        let mut found = Vec::new();
         for key in keys {
             let select = Query::<Self>::new(select_head(rows.table, "$1", "$2"));
-            if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await?
-                && MessageStatus::read(&first)? == Some(Waiting)
-            {
-                heads.push(first.integer(0)?);
+            if let Some(first) = select.id(consumer).id(*key).optional(rows.conn).await? {
+                found.push(FirstRow::read(&first)?);
             }
         }
-        Ok(heads)
+        Ok(found)
     }
 }

@@ -22,6 +22,7 @@ pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
 pub(crate) use oldest::OldestRows;
+pub(crate) use order::FirstRow;
 pub(crate) use park::{Delay, WaitingMessage};
 pub(crate) use receipt::{StoreOutcome, StoredCopy};
 pub(crate) use rows::StoredRows;

@@ -17,9 +17,9 @@ use super::lease::{FinishedHead, Lease};
 use super::message::StoredKey;
 use super::rows::{BATCH_SIZE, StoredRows};
 use crate::db::database::Storing;
-use crate::db::driver::dialect::has_id;
+use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::lock::lock;
-use crate::db::driver::query::Query;
+use crate::db::driver::query::{Query, Row};
 use crate::db::tables::position::Position;
 use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
 use crate::db::values::status::{IS_NOT_OVER, IS_OVER, MessageStatus};
@@ -38,27 +38,44 @@ pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> Stri
     )
 }
 
+/// The head of an ordering key, or its oldest waiting row if it has no head.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FirstRow {
+    id: i64,
+    status: Option<MessageStatus>,
+}
+
+impl FirstRow {
+    pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: row.integer("id")?,
+            status: MessageStatus::read(row)?,
+        })
+    }
+}
+
+fn with_status(rows: &[FirstRow], status: MessageStatus) -> Vec<i64> {
+    let matching = rows.iter().filter(|row| row.status == Some(status));
+    matching.map(|row| row.id).collect()
+}
+
 impl<Db: Storing> StoredRows<'_, Db> {
     /// Takes the lock for adding to and advancing a consumer's ordering keys.
     pub(crate) async fn lock_order(&mut self, consumer: &str) -> sqlx::Result<()> {
         lock::<Db>(self.conn, self.statements, &order_lock(consumer)).await
     }
 
-    /// Gives each of these keys a head if it has none. Requires [the lock](Self::lock_order).
+    /// Gives each key a head if it has none. Its `first` row must have been read under [the lock](Self::lock_order).
     ///
     /// Leases have already `reached` a position, so a head that was due earlier is placed right after it.
     ///
     /// Returns `false` if a key got no head because its next row is locked.
     pub(crate) async fn advance(
         &mut self,
-        consumer: &str,
-        keys: &[&str],
+        first: &[FirstRow],
         reached: Position,
     ) -> sqlx::Result<bool> {
-        let mut keys = keys.to_vec();
-        keys.sort_unstable();
-        keys.dedup();
-        let heads = Db::next_heads(self, consumer, &keys).await?;
+        let heads = with_status(first, Waiting);
         let count = heads.len();
         let now = Db::CURRENT_TIME;
         let next = (reached.time > 0).then(|| reached.plus(Duration::from_micros(1)));
@@ -98,19 +115,23 @@ impl<Db: Storing> StoredRows<'_, Db> {
         consumer: &str,
         keys: &[&str],
     ) -> sqlx::Result<()> {
-        for key in BTreeSet::from_iter(keys.iter().copied()) {
-            let first = Query::<Db>::new(select_head(self.table, "$1", "$2")).uncached();
-            if let Some(first) = first.id(consumer).id(key).optional(self.conn).await?
-                && MessageStatus::read(&first)? == Some(Pending)
-            {
-                let head = format!("{} AND status = {Pending}", has_id([first.integer(0)?]));
-                self.update(&format!("status = {Waiting}"), &head).await?;
-            }
+        if keys.is_empty() {
+            return Ok(());
         }
-        if !self.advance(consumer, keys, Position::START).await? {
-            let heads = has_id(Db::next_heads(self, consumer, keys).await?);
+        // A rerun has up to 500 keys. With a round trip for each, it would always time out from 20 ms away.
+        let (table, keys) = (self.table, BTreeSet::from_iter(keys.iter().copied()));
+        let heads = with_status(&Db::first_rows(self, consumer, &keys).await?, Pending);
+        let demote = |id| {
+            format!("UPDATE {table} SET status = {Waiting} WHERE id = {id} AND status = {Pending}")
+        };
+        self.one_by_one(&Vec::from_iter(heads.iter().map(demote)))
+            .await?;
+        let first = Db::first_rows(self, consumer, &keys).await?;
+        if !self.advance(&first, Position::START).await? {
+            let heads = has_id(with_status(&first, Waiting));
             self.ids(&format!("{heads} {}", Db::FOR_UPDATE)).await?;
-            self.advance(consumer, keys, Position::START).await?;
+            let first = Db::first_rows(self, consumer, &keys).await?;
+            self.advance(&first, Position::START).await?;
         }
         Ok(())
     }
@@ -123,7 +144,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         reached: Position,
     ) -> sqlx::Result<()> {
         let rows = has_id(heads.iter().map(|head| head.row));
-        let keys: Vec<_> = heads
+        let keys = heads
             .iter()
             .map(|head| head.ordering_key.as_str())
             .collect();
@@ -131,7 +152,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         // Select these first, so that a head that ends after its key was examined keeps its reminder.
         let ended = format!("{rows} AND {IS_OVER} {}", Db::SKIP_LOCKED);
         let ended = has_id(self.ids(&ended).await?);
-        if self.advance(consumer, &keys, reached).await? {
+        let first = Db::first_rows(self, consumer, &keys).await?;
+        if self.advance(&first, reached).await? {
             let now = Db::CURRENT_TIME;
             let cleared =
                 format!("claimed_at = NULL, done_at = CASE WHEN status = {Done} THEN {now} END");

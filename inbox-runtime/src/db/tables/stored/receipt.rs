@@ -1,6 +1,6 @@
 //! Stores deliveries for a stored handler, with one query for known ids and one insert for the rest.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use inbox_core::__internal::PayloadHash;
 
@@ -41,7 +41,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         reached: Position,
     ) -> sqlx::Result<Vec<StoreOutcome>> {
         let keys = batch.iter().filter_map(|one| one.ordering_key);
-        let keys = Vec::from_iter(keys.map(StoredKey::as_str));
+        let keys = BTreeSet::from_iter(keys.map(StoredKey::as_str));
         if !keys.is_empty() {
             self.lock_order(consumer).await?;
         }
@@ -62,7 +62,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
             ));
         }
         if !keys.is_empty() {
-            self.advance(consumer, &keys, reached).await?;
+            let first = Db::first_rows(self, consumer, &keys).await?;
+            self.advance(&first, reached).await?;
         }
         Ok(known)
     }
