@@ -129,6 +129,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 -- `claimed_at`, `claimed_by` and `claim_token` describe the lease. A finished row keeps `claimed_at` until its ordering
 -- key has advanced. If its process crashes before that, the reaper finds the key by it.
 -- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
+-- Any statement that queues a finished row again must set it to 1, or the search for its key's head would skip it.
 -- Each delay resets `stored_at`, so the first one sets `delayed_since` to when the message was received or replayed.
 -- For an unidentified message, it is the first failure.
 -- `requested_until` is the end of the last delay that the handler asked for. Such a wait raises no alert for an hour.
@@ -175,6 +176,12 @@ CREATE INDEX inbox_messages_due ON inbox_messages (consumer_name, is_retry, next
 CREATE INDEX inbox_messages_claimed ON inbox_messages (claimed_at) WHERE claimed_at IS NOT NULL;
 CREATE INDEX inbox_messages_order ON inbox_messages (consumer_name, ordering_key, status, id)
     WHERE ordering_key IS NOT NULL AND status >= 'pending';
+-- These two let the search for a key's head skip its finished messages. They are separate from the index above, because
+-- counts and alerts sample that one for unfinished rows. The statement `first_row` explains their odd conditions.
+CREATE INDEX inbox_messages_order_done ON inbox_messages (consumer_name, ordering_key, id)
+    WHERE is_retry = 0 AND num_nulls(ordering_key, done_at) = 0;
+CREATE INDEX inbox_messages_order_retries ON inbox_messages (consumer_name, ordering_key, status, id)
+    WHERE is_retry = 1 AND ordering_key IS NOT NULL AND status > 'done';
 CREATE INDEX inbox_messages_done_at ON inbox_messages (consumer_name, done_at) WHERE done_at IS NOT NULL;
 CREATE INDEX inbox_messages_stopped ON inbox_messages (id) WHERE status = 'stopped';
 CREATE INDEX inbox_messages_origin ON inbox_messages (origin_id) WHERE origin_id IS NOT NULL;

@@ -40,6 +40,40 @@ SELECT concat(
     set_config('bytea_output', 'hex', true),
     set_config('lock_timeout', $1, true));
 
+-- name: first_row
+-- A subquery for the head of the ordering key `asked.key` of {consumer}, or else for its oldest waiting row.
+--
+-- During a `pg_dump`, every finished message leaves dead index entries as `waiting`, `pending` and `processing`.
+-- Passing them took 15,000 pages after 5,000 messages of a key. First deliveries finish in the order of their ids, so
+-- each of those statuses is searched from the last done one. An older unfinished row always has `is_retry = 1`.
+--
+-- A queue's statistics are always stale, so each condition is written to suit only one index. With `done_at IS NOT
+-- NULL`, the planner could read all done rows through the purge's index. With `ordering_key = ..`, it could read the
+-- primary key backward. With `status >= 'pending'`, it could look for retries among the dead entries.
+SELECT id, status FROM (
+    SELECT later.id, later.status
+    -- These ranges also cover `stopped`, and the statuses of a later version.
+    FROM (VALUES ('pending', 'processing'), ('processing', 'waiting'), ('waiting', '~')) AS statuses (low, high),
+    LATERAL (
+        SELECT id, status FROM {messages}
+        WHERE consumer_name = {consumer} AND ordering_key = asked.key AND status >= 'pending' AND status < statuses.high
+            AND (status, id) > (statuses.low, COALESCE((
+                SELECT id FROM {messages}
+                WHERE consumer_name = {consumer} AND ordering_key BETWEEN asked.key AND asked.key
+                    AND is_retry = 0 AND num_nulls(ordering_key, done_at) = 0
+                ORDER BY ordering_key DESC, id DESC LIMIT 1
+            ), 0))
+        ORDER BY status, id LIMIT 1
+    ) AS later
+    UNION ALL (
+        SELECT id, status FROM {messages}
+        WHERE consumer_name = {consumer} AND ordering_key = asked.key
+            AND is_retry = 1 AND status > 'done' AND (status, id) > ('pending', 0)
+        ORDER BY status, id LIMIT 1
+    )
+) AS candidates
+ORDER BY status, id LIMIT 1;
+
 -- name: advance
 -- Advances the ordering keys $3 of the consumer $1, and clears the reminders of their finished heads $2. A key whose
 -- next row is locked keeps its reminder. A new head is placed after the time $4, in microseconds since 1970.
@@ -60,12 +94,9 @@ SET status = CASE WHEN status = 'waiting' THEN 'pending' ELSE status END,
 WHERE id = ANY (ARRAY (
     SELECT unnest(ARRAY[
         first.id,
-        (SELECT id FROM {messages} WHERE id = finished.id AND status IN ('done', 'dead') FOR UPDATE SKIP LOCKED)])
-    FROM unnest($2, $3) AS finished (id, key)
-    LEFT JOIN LATERAL (
-        SELECT id, status FROM {messages}
-        WHERE consumer_name = $1 AND ordering_key = finished.key AND status >= 'pending' ORDER BY status, id LIMIT 1
-    ) AS first ON first.status = 'waiting'
+        (SELECT id FROM {messages} WHERE id = asked.id AND status IN ('done', 'dead') FOR UPDATE SKIP LOCKED)])
+    FROM unnest($2, $3) AS asked (id, key)
+    LEFT JOIN LATERAL ({first_row}) AS first ON first.status = 'waiting'
     WHERE first.id IS NULL OR EXISTS (SELECT FROM {messages} WHERE id = first.id FOR UPDATE SKIP LOCKED)
 ));
 

@@ -12,7 +12,7 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{self, ClaimKey};
 use crate::db::values::dead_letter::DeadLetterReason;
 use crate::db::values::letter_status::{IS_BLOCKING, IS_OPEN_LETTER};
-use crate::db::values::status::MessageStatus::Pending;
+use crate::db::values::status::MessageStatus::{Done, Pending};
 
 /// The test kit's tables on one connection. Its methods need no transaction.
 pub(crate) struct TestRows<'c, Db: Dialect> {
@@ -91,9 +91,17 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
     }
 
     /// Returns the rows that wait only for their time, oldest first.
+    ///
+    /// It leaves out a replay that is older than a done row of its key, which must not be [made new](Self::make_new).
+    /// The search for the key's head would skip it, and start a second message.
     pub(crate) async fn pending(&mut self) -> sqlx::Result<Vec<i64>> {
         let messages = &self.tables.messages;
-        let select = format!("SELECT id FROM {messages} WHERE status = {Pending} ORDER BY id");
+        let select = format!(
+            "SELECT id FROM {messages} AS head WHERE status = {Pending} AND NOT EXISTS ( \
+                 SELECT 1 FROM {messages} AS later WHERE later.consumer_name = head.consumer_name \
+                 AND later.ordering_key = head.ordering_key AND later.id > head.id AND later.status = {Done} \
+             ) ORDER BY id"
+        );
         let rows = all_rows::<Db>(self.conn, select).await?;
         rows.iter().map(|row| row.integer(0)).collect()
     }

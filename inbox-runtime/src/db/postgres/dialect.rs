@@ -33,7 +33,7 @@ templates! {
         claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, existing, response,
         claim_unpartitioned, claim_partitioned, claim_timed, existing_timed, boundaries, writable,
         hold_response, partitioned_response, adopt_claim, lease_step, store_step,
-        touch_attempts, forget_attempts, store, lease_settings, advance, lease, done,
+        touch_attempts, forget_attempts, store, lease_settings, first_row, advance, lease, done,
     }
 }
 

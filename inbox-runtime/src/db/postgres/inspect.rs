@@ -135,6 +135,8 @@ pub(super) async fn inspect(
     if is_distributed {
         files = files.extended(DISTRIBUTED_SQL);
     }
+    let first_row = files.template("first_row")?.fill(&[("consumer", "$1")]);
+    let files = files.with("first_row", &first_row);
     Ok(Inspection {
         findings,
         statements: Arc::new(Statements {

@@ -19,7 +19,7 @@ use crate::db::driver::query::{Query, all_rows, run};
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{ClaimKey, ExistingClaim};
 use crate::db::tables::stored::lease::Nonce;
-use crate::db::tables::stored::order::{order_lock, select_head};
+use crate::db::tables::stored::order::order_lock;
 use crate::db::tables::stored::{
     FirstRow, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
 };
@@ -118,10 +118,16 @@ impl Storing for Postgres {
         consumer: &str,
         keys: &BTreeSet<&str>,
     ) -> sqlx::Result<Vec<FirstRow>> {
+        let consumer = text(consumer).to_string();
+        // The subquery hides the number of keys, because a few hundred would make the server compile the plan with its JIT.
         let select = format!(
-            "SELECT id, status FROM unnest({keys}::text[]) AS asked (key), LATERAL ({first}) AS first",
+            "SELECT id, status FROM unnest((SELECT {keys}::text[])) AS asked (key), LATERAL ({first}) AS first",
             keys = texts(keys.iter().copied().map(Some)),
-            first = select_head(rows.table, &text(consumer).to_string(), "asked.key"),
+            first = rows
+                .statements
+                .sql
+                .first_row
+                .fill(&[("consumer", &consumer)]),
         );
         let found = all_rows::<Self>(rows.conn, select).await?;
         found.iter().map(FirstRow::read).collect()

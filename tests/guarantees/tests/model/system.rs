@@ -185,7 +185,11 @@ impl<Db: TestDatabase> System<Db> {
                  CASE WHEN discarded_at IS NOT NULL THEN 'discarded' END,
                  CASE WHEN status IN ('open', 'discarded') THEN reason END), 0 FROM inbox_dead_letters
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, status, {due}), 0 FROM inbox_messages
-                 WHERE status NOT IN ('done', 'dead') OR claimed_at IS NOT NULL"
+                 WHERE status NOT IN ('done', 'dead') OR claimed_at IS NOT NULL
+             UNION ALL SELECT concat_ws(' ', older.consumer_name, older.message_id, 'overtaken'), 0
+                 FROM inbox_messages older JOIN inbox_messages later ON later.consumer_name = older.consumer_name
+                     AND later.ordering_key = older.ordering_key AND later.id > older.id AND later.status = 'done'
+                 WHERE older.status NOT IN ('done', 'dead') AND older.is_retry = 0"
         );
         if self.is_partitioned() {
             select += " UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_partitioned_claims";
@@ -196,6 +200,11 @@ impl<Db: TestDatabase> System<Db> {
         });
         for line in Db::texts(&self.pool, &format!("{select} ORDER BY 2")).await {
             let words = Vec::from_iter(line.split(' '));
+            // PostgreSQL's search for the head of a key would skip such a row.
+            assert!(
+                !words.contains(&"overtaken"),
+                "an unfinished first delivery is older than a done row of its key: {line:?}"
+            );
             // The ids of its messages are derived, so `check` counts its rows instead.
             if words[0] == MAILER && !words.contains(&"letter") {
                 continue;

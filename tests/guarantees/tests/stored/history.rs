@@ -1,6 +1,8 @@
 //! Leases resume where the last one ended, so they do not slow down with history, and they still find every message.
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually, on_each_server};
+use inbox_runtime::admin::Filter;
 use sqlx::{Executor as _, Postgres};
 
 use crate::fleet::{Fleet, HOUR, ORDERED, STORED, ids, several_polls};
@@ -66,4 +68,63 @@ async fn leases_behind_an_old_transaction_do_not_read_the_finished_rows_again() 
         "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_messages_due'";
     let read = fleet.sandbox.number(read).await;
     assert!(read < 10 * FINISHED, "{read} index entries were read");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_that_is_older_than_a_done_message_runs_before_the_rest_of_its_key() {
+    let fleet = Fleet::<Postgres>::new().await;
+    fleet.store(ORDERED, &["a-1", "a-2"]).await;
+    let admin = fleet.sandbox.admin().await;
+    let first = fleet
+        .sandbox
+        .number("SELECT min(id) FROM inbox_messages")
+        .await;
+    admin.messages().dead_letter(first, "ada").await.unwrap();
+    let running = fleet.worker(ORDERED).start().await;
+    fleet.until_rows(1, "done_at IS NOT NULL").await;
+    running.stop().await;
+
+    let billing = Filter::new().consumer("billing");
+    admin
+        .dead_letters()
+        .replay_all(&billing, "ada", drop)
+        .await
+        .unwrap();
+    assert_eq!(fleet.rows("status = 'pending'").await, 1);
+    let hold = fleet.clerk.hold(|run| run.id == "a-1");
+    let running = fleet.inbox(ORDERED).start().await;
+    fleet.deliver(&["a-3"]).await;
+    assert_eq!(fleet.rows("status = 'waiting'").await, 1);
+    drop(hold);
+    fleet.expect_in_order(&["a-2", "a-1", "a-3"]).await;
+    running.stop().await;
+}
+
+/// After a move by logical replication, the sequence starts again, and the purge has freed the low ids.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_is_not_stored_before_the_done_messages_of_its_key() {
+    let fleet = Fleet::<Postgres>::new().await;
+    let set_sequence = async |id: u32| {
+        let sql = format!("SELECT setval('inbox_messages_id_seq', {id})");
+        fleet.sandbox.run(&sql).await;
+    };
+    set_sequence(100_000).await;
+    let running = fleet.inbox(ORDERED).start().await;
+    fleet.publish(&["a-1"]);
+    fleet.until_rows(1, "done_at IS NOT NULL").await;
+
+    set_sequence(1).await;
+    fleet.publish(&["a-2"]);
+    eventually("an alert names the cause", || async {
+        running
+            .monitor()
+            .health()
+            .alerts
+            .text()
+            .contains("sequence is behind")
+    })
+    .await;
+    set_sequence(200_000).await;
+    fleet.expect_in_order(&["a-1", "a-2"]).await;
+    running.stop().await;
 }

@@ -4,6 +4,9 @@
 //! on how many rows wait. Any code that adds a row or ends a head *advances* the key, under the consumer's lock.
 //! Inserts get their ids under that lock too, so a later row never becomes visible before an earlier one.
 //!
+//! It follows that a key's first deliveries finish in the order of their ids. An unfinished row that is older than a
+//! done one was queued again by an operator, and has `is_retry = 1`. PostgreSQL's search for a head relies on that.
+//!
 //! A handler's transaction does not advance the key, because its snapshot may be old. Instead, its row keeps
 //! `claimed_at` as a *reminder* until the ack advances the key, or the reaper does after a crash.
 //!
@@ -30,7 +33,7 @@ pub(in crate::db) fn order_lock(consumer: &str) -> String {
 }
 
 /// Selects the id and status of a key's head, or else of its oldest waiting row. This is a single index lookup, because
-/// of the order of the [statuses](MessageStatus). PostgreSQL's `advance` repeats it.
+/// of the order of the [statuses](MessageStatus). PostgreSQL has `first_row` instead.
 pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> String {
     format!(
         "SELECT id, status FROM {table} WHERE consumer_name = {consumer} AND ordering_key = {key} \

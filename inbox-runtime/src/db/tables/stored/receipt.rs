@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use inbox_core::__internal::PayloadHash;
+use inbox_core::__internal::errors::inbox_table_error;
 
 use super::message::{NewMessage, StoredKey};
 use super::park::WaitingMessage;
@@ -11,6 +12,9 @@ use crate::db::database::Storing;
 use crate::db::tables::claim::{BY_KEY, ClaimKey, ExistingClaim, watermark};
 use crate::db::tables::position::Position;
 use crate::db::values::status::MessageStatus::{self, Dead, Done};
+
+const ID_TOO_LOW: &str = "the table's sequence is behind, so a message would precede processed ones of its ordering \
+    key; `inbox check` prints the remedy";
 
 /// The result of storing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,9 +44,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         batch: &[NewMessage<'_>],
         reached: Position,
     ) -> sqlx::Result<Vec<StoreOutcome>> {
-        let keys = batch.iter().filter_map(|one| one.ordering_key);
-        let keys = BTreeSet::from_iter(keys.map(StoredKey::as_str));
-        if !keys.is_empty() {
+        if batch.iter().any(|one| one.ordering_key.is_some()) {
             self.lock_order(consumer).await?;
         }
         let known = self.known(consumer, batch).await?;
@@ -61,8 +63,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 "a message was not stored; check the table for a trigger".to_owned(),
             ));
         }
+        let keys = new.iter().filter_map(|one| one.ordering_key);
+        let keys = BTreeSet::from_iter(keys.map(StoredKey::as_str));
         if !keys.is_empty() {
             let first = Db::first_rows(self, consumer, &keys).await?;
+            // A row that cannot be found now would never run.
+            if first.len() < keys.len() {
+                return Err(inbox_table_error(ID_TOO_LOW.to_owned(), None));
+            }
             self.advance(&first, reached).await?;
         }
         Ok(known)

@@ -1,4 +1,5 @@
-//! Periodic work reads no more in large tables than in small ones, and works with very many consumers.
+//! Periodic work and the search for a head read no more in large tables than in small ones. Periodic work also copes
+//! with very many consumers.
 
 use std::collections::HashMap;
 use std::fs;
@@ -9,14 +10,14 @@ use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     BuilderExt as _, EventLog, Sandbox, TestDatabase, eventually, on_each_database, order, unique,
 };
-use inbox_runtime::__internal::{Handler, HandlerFuture, HandlerSpec, Hooks};
+use inbox_runtime::__internal::{Handler, HandlerFuture, HandlerSpec, Hooks, Mode};
 use inbox_runtime::admin::{Admin, OutboxSize};
 use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
-use inbox_runtime::{InboxBuilder, Tx};
-use sqlx::{MySql, Pool, Postgres, Sqlite};
+use inbox_runtime::{InboxBuilder, Place, Tx};
+use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
 
 use crate::alerts::skip;
 use crate::background::{STARTED, until_logged};
@@ -95,7 +96,8 @@ impl Metered for Postgres {
         // A session reports its statistics at the latest when it ends.
         let settled = async || {
             let others =
-                "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+                "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
+                AND application_name <> 'snapshot'";
             let pool = sandbox.lazy_pool(1);
             while Self::number(&pool, &format!("SELECT count(*) FROM {others}")).await > 0 {
                 if let Some(conn) = sandbox.pool.try_acquire() {
@@ -256,11 +258,12 @@ fn named<Db>(consumer: &'static str) -> Named<Db> {
 
 /// Returns an inbox that polls once, and has no other periodic work.
 fn quiet<Db: Metered>(sandbox: &Sandbox<Db>, pool: Pool<Db>) -> InboxBuilder<Db> {
-    let inbox = sandbox
-        .inbox_on(pool)
-        .register(named::<Db>("billing"))
-        .poll_interval(HOUR);
+    without_periodic_work(sandbox.inbox_on(pool).register(named::<Db>("billing")))
+}
+
+fn without_periodic_work<Db: Metered>(inbox: InboxBuilder<Db>) -> InboxBuilder<Db> {
     inbox
+        .poll_interval(HOUR)
         .report_interval(None)
         .retention(Retention::default().purge(None))
 }
@@ -349,6 +352,72 @@ fn assert_flat<Db: Metered>(what: &str, small: i64, large: i64) {
         small > 0 && large < small * 3 / 2 + Db::SLACK,
         "{what}: {small} reads grew to {large}"
     );
+}
+
+/// Returns the pages that 20 more messages of one key read, after `finished` others while a snapshot is open.
+async fn pages_beside_a_snapshot(finished: u64, is_analyzed: bool) -> i64 {
+    let sandbox = Postgres::fresh(2).await;
+    // Either way the statistics are stale: the planner knows only an empty table, or only waiting rows.
+    let stale = "ALTER TABLE inbox_messages SET (autovacuum_enabled = off); ANALYZE inbox_messages";
+    sandbox.run(stale).await;
+    let mut snapshot = sandbox.lazy_pool(1).acquire().await.unwrap().detach();
+    snapshot
+        .execute("SET application_name = snapshot; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        .await
+        .unwrap();
+    // The start of an inbox reads the other indexes from their beginnings, so these rows leave no entry in them.
+    let insert = format!(
+        "INSERT INTO inbox_messages (message_id, consumer_name, source, headers, payload, status, ordering_key, is_retry)
+         SELECT n, 'billing', 'orders', '', '', 'waiting', 'key', 0 FROM generate_series(1, {finished}) AS n"
+    );
+    sandbox.run(&insert).await;
+    if is_analyzed {
+        sandbox.run("ANALYZE inbox_messages").await;
+    }
+    for change in ["status = 'processing'", "status = 'done', done_at = now()"] {
+        sandbox
+            .run(&format!("UPDATE inbox_messages SET {change}"))
+            .await;
+    }
+
+    let pages = Postgres::reads(&sandbox, async |pool| {
+        let mut handler = named::<Postgres>("billing");
+        handler.0 = handler
+            .0
+            .mode(Mode::Stored)
+            .order_by(const { &Place::header("key") });
+        let running = without_periodic_work(sandbox.inbox_on(pool).register(handler))
+            .start()
+            .await;
+        for n in 1..=20 {
+            sandbox
+                .deliver(
+                    order(&format!("m-{n}"))
+                        .message_type("billing")
+                        .header("key", "key"),
+                )
+                .await;
+            sandbox.until_count(n, "inbox_processed_messages").await;
+        }
+        running.stop().await;
+    })
+    .await;
+    assert_eq!(
+        sandbox
+            .count("inbox_messages WHERE ordering_key IS DISTINCT FROM 'key'")
+            .await,
+        0
+    );
+    pages
+}
+
+#[tokio::test]
+async fn a_key_with_a_long_history_reads_no_more_beside_an_old_snapshot() {
+    for is_analyzed in [false, true] {
+        let small = pages_beside_a_snapshot(SMALL, is_analyzed).await;
+        let large = pages_beside_a_snapshot(LARGE, is_analyzed).await;
+        assert_flat::<Postgres>("messages with a key", small, large);
+    }
 }
 
 on_each_database!(

@@ -1,5 +1,5 @@
 -- The rows that version 0.1 wrote. Do not edit them; see ../mod.rs.
--- SHA-256 of the first migration, without comments: dcd17e1be7f553b02fbf657443e55e431736057311aa1e540f9f6e4fc8a55a88
+-- SHA-256 of the first migration, without comments: bc9014994d1cd8b45408745181c058fa12e17b8f875bdc3edb0c7733095e6575
 -- Recorded at: 1798820874
 CREATE TABLE inbox_archive_f9b37d6b8d65_1798588800_1798675200 PARTITION OF inbox_partitioned_claims FOR VALUES FROM ('archive', '2026-12-30 00:00:00+00') TO ('archive', '2026-12-31 00:00:00+00');
 CREATE TABLE inbox_archive_f9b37d6b8d65_1798675200_1798761600 PARTITION OF inbox_partitioned_claims FOR VALUES FROM ('archive', '2026-12-31 00:00:00+00') TO ('archive', '2027-01-01 00:00:00+00');
