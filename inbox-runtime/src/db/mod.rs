@@ -100,8 +100,9 @@ pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
 pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
 pub(crate) use tables::stored::{
-    Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification, RowKind,
-    StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions, WaitingMessage,
+    Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
+    REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions,
+    WaitingMessage,
 };
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::content::Content;

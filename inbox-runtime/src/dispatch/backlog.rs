@@ -14,6 +14,8 @@ pub(crate) struct Backlog {
     pub(crate) lanes: Vec<LaneBacklog>,
     /// Raised when there is work for the reaper.
     pub(crate) has_stale: Flag,
+    /// Raised when the leaser has left work that only a full poll finds again. The next poll is then a full one.
+    pub(crate) needs_full_poll: Flag,
     pub(crate) wake_leaser: Notify,
     /// Wakes the poller when this process has written a message that is due later.
     pub(crate) scheduled: Notify,
@@ -58,6 +60,7 @@ impl Backlog {
         Self {
             lanes,
             has_stale: Flag::default(),
+            needs_full_poll: Flag::default(),
             wake_leaser: Notify::new(),
             scheduled: Notify::new(),
             horizon: Mutex::new(None),

@@ -16,9 +16,9 @@ use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
     Begin, Delay, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage,
-    Position, RowKind, Session, Subscriptions,
+    Position, REAPER_BATCH_SIZE, RowKind, Session, Subscriptions,
 };
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Backlog, Dispatcher};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, TaskHealth};
 use crate::process::LeasedRow;
@@ -170,6 +170,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         *failures = failures.saturating_add(1);
         tokio::time::sleep(backoff::reconnect(*failures).min(LOCK_TIMEOUT * 2)).await;
         // The round may have taken a flag without doing its work.
+        self.dispatcher.backlog.needs_full_poll.raise();
         self.dispatcher.backlog.scheduled.notify_one();
     }
 
@@ -194,7 +195,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         .await?;
         if self.dispatcher.backlog.has_stale.take() {
             let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
-            unless_busy(reaped, &mut session).await?;
+            unless_busy(reaped, &mut session, &self.dispatcher.backlog).await?;
         }
         for lane in 0..self.dispatcher.backlog.lanes.len() {
             with_timeout(STATEMENT_LIMIT, "leasing", self.fill(&mut session, lane)).await?;
@@ -203,7 +204,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             let advancing = self.advance_keys(&mut session, consumer, &finished);
             let advanced =
                 with_timeout(STATEMENT_LIMIT, "advancing ordering keys", advancing).await;
-            unless_busy(advanced, &mut session).await?;
+            unless_busy(advanced, &mut session, &self.dispatcher.backlog).await?;
         }
         if self.dispatcher.backlog.has_stored()
             && self.release_at.is_none_or(|at| at > Instant::now())
@@ -298,6 +299,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
         let leases = session.messages().reap().await?;
         let forgotten = session.messages().finished_heads().await?;
         session.commit().await?;
+        if leases.max(forgotten.len()) >= REAPER_BATCH_SIZE {
+            self.dispatcher.backlog.needs_full_poll.raise();
+        }
         if leases > 0 {
             log_limited!(
                 warn,
@@ -403,7 +407,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             ..self.terms(&backlog.subscriptions, &finished)
         };
         let mut reached = dispatcher.backlog.horizon();
-        let leased = advance_and_lease(session, terms).await?;
+        let leased = advance_and_lease(session, terms, &dispatcher.backlog).await?;
         let count = leased.len();
         if count == limit {
             let last = leased.iter().map(|message| message.position).max();
@@ -420,26 +424,31 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 }
 
-/// Leases even if the consumer's lock is held elsewhere. A later poll finds the keys that were not advanced.
+/// Leases even if the consumer's lock is held elsewhere. The next poll finds the keys that were not advanced.
 async fn advance_and_lease<Db: InboxDatabase>(
     session: &mut Session<Db>,
     mut terms: LeaseTerms<'_>,
+    backlog: &Backlog,
 ) -> sqlx::Result<Vec<LeasedMessage>> {
     match session.lease(&terms).await {
-        Err(error) if !terms.finished.is_empty() => unless_busy(Err(error), session).await?,
+        Err(error) if !terms.finished.is_empty() => {
+            unless_busy(Err(error), session, backlog).await?
+        }
         leased => return leased,
     }
     terms.finished = &[];
     session.lease(&terms).await
 }
 
-/// Ignores a lock timeout, because a later poll finds the work again.
+/// Ignores a lock timeout, and lets the next poll find the work again.
 async fn unless_busy<Db: InboxDatabase>(
     done: sqlx::Result<()>,
     session: &mut Session<Db>,
+    backlog: &Backlog,
 ) -> sqlx::Result<()> {
     match done {
         Err(error) if Db::classify(&error) == ErrorClass::Transient => {
+            backlog.needs_full_poll.raise();
             with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await
         }
         done => done,

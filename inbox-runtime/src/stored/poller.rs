@@ -85,7 +85,9 @@ impl<Db: InboxDatabase> Poller<Db> {
         let mut conn = ConnectionGuard::acquire(&dispatcher.cx.pool).await?;
         let mut rows =
             StoredRows::<Db>::new(&mut conn.conn, dispatcher.cx.session_config.statements());
-        let (began, is_full) = (Instant::now(), self.full_polls.time_left().is_zero());
+        let began = Instant::now();
+        let is_full =
+            dispatcher.backlog.needs_full_poll.take() || self.full_polls.time_left().is_zero();
         let from = if is_full {
             Position::START
         } else {
@@ -93,12 +95,12 @@ impl<Db: InboxDatabase> Poller<Db> {
         };
         let found = rows.poll(&self.consumers, from).await?;
         let mut pause = found.next_due.unwrap_or(Duration::MAX);
-        if !is_full {
+        if is_full {
+            // `has_stale` is no reason to poll sooner. On a busy consumer, some head has always just finished.
+            self.full_polls.record(began.elapsed());
+        } else {
             // The work that this poll was woken for may be behind its position.
             pause = pause.min(self.full_polls.time_left());
-        } else if !found.has_stale {
-            // The reaper takes one batch per full poll, so those are not spaced out while it has work.
-            self.full_polls.record(began.elapsed());
         }
         self.position = found.horizon;
         dispatcher.backlog.record_horizon(found.horizon);

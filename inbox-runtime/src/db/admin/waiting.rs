@@ -15,13 +15,16 @@ use crate::db::tables::steps::StepRows;
 use crate::db::tables::stored::Subscriptions;
 use crate::db::tables::stored::heads::{is_blocked, select_retrying};
 use crate::db::tables::stored::kind::RowKind;
-use crate::db::tables::stored::rows::{BATCH_SIZE, StoredRows};
+use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::content::Received;
 use crate::db::values::row_id::WaitingId;
 use crate::db::values::status::MessageStatus::{Pending, Waiting};
 use crate::db::values::status::{IS_NOT_OVER, IS_OPEN, IS_WAITING};
 use crate::db::values::tenant::{id_and_tenant, without_tenant};
 use crate::db::values::waiting_state::WaitingState;
+
+/// How many delays one transaction ends.
+const BATCH_SIZE: usize = 1000;
 
 /// The number of retries that a list searches for heads to put first. A dashboard repeats the list at every refresh.
 const SORTED_RETRIES: u64 = 10_000;

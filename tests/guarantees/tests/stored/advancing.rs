@@ -1,8 +1,10 @@
 //! An ordering key is advanced in the transaction that leases its next message.
 
 use inbox_guarantees::round_trips::RoundTrips;
+use inbox_guarantees::tap::Tap;
 use inbox_guarantees::{
-    BuilderExt as _, TestDatabase, on_each_database_tiered, on_each_server_tiered,
+    BuilderExt as _, Running, TestDatabase, eventually, on_each_database_tiered,
+    on_each_server_tiered,
 };
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, Executor as _, PgPool, Postgres};
@@ -19,16 +21,22 @@ async fn end_and_crash<Db: TestDatabase>(fleet: &Fleet<Db>, id: &str) {
     fleet.sandbox.run(&sql).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_busy_key_is_advanced_and_leased_in_one_round_trip() {
-    let fleet = Fleet::<Postgres>::new().await;
-    let ids = ids(1, 20);
-    fleet.store(ORDERED, &ids).await;
+/// Returns a pool whose round trips are recorded.
+async fn tapped(fleet: &Fleet<Postgres>) -> (RoundTrips, PgPool, Tap) {
     let direct: PgConnectOptions = fleet.sandbox.url.parse().unwrap();
     let server = format!("{}:{}", direct.get_host(), direct.get_port());
     let trips = RoundTrips::default();
     let tap = trips.tap(server.parse().unwrap()).await;
     let pool = PgPool::connect_lazy_with(direct.port(tap.address().port()));
+    (trips, pool, tap)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_busy_key_is_advanced_and_leased_in_one_round_trip() {
+    let fleet = Fleet::<Postgres>::new().await;
+    let ids = ids(1, 20);
+    fleet.store(ORDERED, &ids).await;
+    let (trips, pool, _tap) = tapped(&fleet).await;
     let inbox = fleet.receiving(fleet.builder_on(pool, ORDERED));
     let running = inbox.poll_interval(HOUR).start().await;
     fleet.expect_in_order(&ids).await;
@@ -42,6 +50,71 @@ async fn a_busy_key_is_advanced_and_leased_in_one_round_trip() {
         assert!(round.says("EXECUTE inbox_advance"), "{round:?}");
     }
     assert_eq!(fleet.rows(IS_ADVANCED).await, 20);
+}
+
+/// Full polls read every dead index entry, so a slow one is followed by up to ten seconds of cheap polls.
+mod slow_polls {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Starts a worker for a key that cannot advance while `lock` is held. Its first poll takes half a second.
+    ///
+    /// Returns how many of its first 60 polls were full.
+    async fn full_polls_behind(lock: &'static str) -> usize {
+        let fleet = Fleet::<Postgres>::new().await;
+        fleet.store(ORDERED, &["a-1", "a-2"]).await;
+        end_and_crash(&fleet, "a-1").await;
+        let (trips, pool, _tap) = tapped(&fleet).await;
+        let worker = fleet
+            .receiving(fleet.builder_on(pool, ORDERED))
+            .report_interval(None);
+        let inbox = worker.build().await.unwrap();
+
+        let mut holder = fleet.sandbox.pool.begin().await.unwrap();
+        holder.execute(lock).await.unwrap();
+        holder
+            .execute("SAVEPOINT slow; LOCK inbox_messages")
+            .await
+            .unwrap();
+        let running = Running::start(inbox);
+        let waiting = "pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation' \
+                       AND query LIKE '%lanes.*%'";
+        fleet.sandbox.until_count(1, waiting).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        holder.execute("ROLLBACK TO slow").await.unwrap();
+
+        let polls = || {
+            trips
+                .seen()
+                .into_iter()
+                .filter(|trip| trip.says("AS has_stale"))
+                .take(60)
+        };
+        eventually("60 polls", || async { polls().count() == 60 }).await;
+        holder.rollback().await.unwrap();
+        fleet.expect(&["a-2"]).await;
+        running.stop().await;
+        polls().filter(|poll| !poll.says(" 0 AS has_stale")).count()
+    }
+
+    /// The locked row keeps the head in the state that it has just after it finished.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_finished_head_does_not_make_every_poll_a_full_one() {
+        let full =
+            full_polls_behind("SELECT 1 FROM inbox_messages WHERE message_id = 'a-2' FOR UPDATE")
+                .await;
+        assert!(full < 60, "{full}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_key_that_met_a_lock_timeout_does_not_wait_for_the_next_full_poll() {
+        let full = full_polls_behind(
+            "SELECT 1 FROM inbox_locks WHERE name = 'order of billing' FOR UPDATE",
+        )
+        .await;
+        assert!(full > 1, "{full}");
+    }
 }
 
 on_each_database_tiered!(

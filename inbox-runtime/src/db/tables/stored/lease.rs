@@ -9,7 +9,7 @@ use inbox_core::__internal::InvalidDocument;
 use super::kind::RowKind;
 use super::message::StoredKey;
 use super::park::Delay;
-use super::rows::{BATCH_SIZE, StoredRows};
+use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, has_id, id_list, list};
@@ -19,6 +19,9 @@ use crate::db::tables::position::Position;
 use crate::db::values::content::Received;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{self, Pending, Processing};
+
+/// How many expired leases, and how many finished heads, the reaper takes at a time.
+pub(crate) const REAPER_BATCH_SIZE: usize = 1000;
 
 /// Returns the assignments that clear a lease.
 pub(in crate::db) fn released() -> String {
@@ -289,7 +292,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             run::<Db>(self.conn, Db::BY_INDEX.join("; ")).await?;
         }
         let stale = format!(
-            "status = {Processing} AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {BATCH_SIZE} {}",
+            "status = {Processing} AND claimed_at IS NOT NULL AND {} ORDER BY claimed_at LIMIT {REAPER_BATCH_SIZE} {}",
             is_expired::<Db>(),
             Db::SKIP_LOCKED,
         );

@@ -18,7 +18,7 @@ mod subscriptions;
 mod unidentified;
 
 pub(crate) use kind::RowKind;
-pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage};
+pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage, REAPER_BATCH_SIZE};
 pub(crate) use message::{NewMessage, StoredKey};
 pub(crate) use notify::Notification;
 pub(crate) use oldest::OldestRows;

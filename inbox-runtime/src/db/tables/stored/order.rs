@@ -16,9 +16,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::lease::{FinishedHead, Lease};
+use super::lease::{FinishedHead, Lease, REAPER_BATCH_SIZE};
 use super::message::StoredKey;
-use super::rows::{BATCH_SIZE, StoredRows};
+use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::lock::lock;
@@ -169,7 +169,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn finished_heads(&mut self) -> sqlx::Result<Vec<(String, FinishedHead)>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id, ordering_key FROM {} WHERE {IS_OVER} AND claimed_at IS NOT NULL \
-             ORDER BY claimed_at LIMIT {BATCH_SIZE}",
+             ORDER BY claimed_at LIMIT {REAPER_BATCH_SIZE}",
             self.table
         ));
         let mut heads = Vec::new();

@@ -3,9 +3,6 @@
 use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::query::{all_rows, changed};
 
-/// The row limit for statements whose results would otherwise be unbounded.
-pub(in crate::db) const BATCH_SIZE: usize = 1000;
-
 /// The messages table. Methods run in the open transaction unless they say otherwise.
 pub(crate) struct StoredRows<'c, Db: Dialect> {
     pub(in crate::db) conn: &'c mut Db::Connection,
