@@ -94,7 +94,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             let batch = self.write(SUBJECT, |session, _| {
                 Box::pin(async move { session.messages().make_late(consumer, periods).await })
             });
-            if batch.await? == 0 {
+            if !batch.await? {
                 return Ok(());
             }
         }

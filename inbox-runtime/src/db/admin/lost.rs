@@ -2,6 +2,7 @@
 //!
 //! The watermark does not stop a row or a dead letter, because the purge keeps their claims. A loss does not.
 
+use super::batch::{MAX_ROWS, until_time_is_up};
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{list, time_literal};
 use crate::db::driver::query::Query;
@@ -16,17 +17,14 @@ use crate::db::values::status::IS_OPEN;
 const LOST: &str = "the message may be a duplicate whose claim was in a lost partition; check the data, then discard \
     it or force a replay";
 
-/// The number of rows dead-lettered per transaction.
-const BATCH_SIZE: usize = 200;
-
 impl<Db: Storing> StoredRows<'_, Db> {
     /// Marks the open dead letters of these periods as late, and dead-letters a batch of their unfinished rows. Returns
-    /// the size of that batch. Reruns are left alone, because they are meant to run a second time.
+    /// `false` if none was left. Reruns are left alone, because they are meant to run a second time.
     pub(crate) async fn make_late(
         &mut self,
         consumer: &str,
         periods: &Periods,
-    ) -> sqlx::Result<usize> {
+    ) -> sqlx::Result<bool> {
         let is_inside = Vec::from_iter(periods.iter().map(|period| {
             let [start, end] = [period.start, period.end].map(time_literal::<Db>);
             format!("created_at >= {start} AND created_at < {end}")
@@ -48,16 +46,16 @@ impl<Db: Storing> StoredRows<'_, Db> {
         self.lock_order(consumer).await?;
         let select = Query::<Db>::new(format!(
             "SELECT id FROM {} WHERE {is_affected} AND {IS_OPEN} \
-             ORDER BY id LIMIT {BATCH_SIZE} {}",
+             ORDER BY id LIMIT {MAX_ROWS} {}",
             self.table,
             Db::FOR_UPDATE,
         ));
         let rows = select.id(consumer).uncached().all(self.conn).await?;
-        for row in &rows {
+        for row in until_time_is_up(&rows) {
             let id: i64 = row.integer(0)?;
             // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
             self.dead_letter_locked(id, Late, LOST).await?;
         }
-        Ok(rows.len())
+        Ok(!rows.is_empty())
     }
 }

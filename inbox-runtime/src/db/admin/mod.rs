@@ -1,9 +1,10 @@
 //! The queries that only `Admin` uses. No delivery runs them.
 //!
-//! `address`, `audit`, `find` and `outbox` have their own subjects. The other files add methods to `StoredRows`.
+//! `address`, `audit`, `batch`, `find` and `outbox` have their own subjects. The others add methods to `StoredRows`.
 
 pub(super) mod address;
 pub(super) mod audit;
+mod batch;
 pub(super) mod blocked;
 mod cancel;
 pub(super) mod dead;

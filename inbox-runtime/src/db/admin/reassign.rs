@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::batch::{MAX_ROWS, until_time_is_up};
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::claim::{self, ClaimKey};
@@ -12,9 +13,6 @@ use crate::db::values::row_id::WaitingId;
 use crate::db::values::status::IS_WAITING;
 use crate::db::values::status::MessageStatus::Pending;
 use crate::db::values::unidentified::Origin;
-
-/// The number of rows per transaction. Each takes a few statements.
-const BATCH_SIZE: usize = 200;
 
 /// The waiting messages that [`Messages::reassign`](crate::admin::Messages::reassign) moves, and where they go.
 ///
@@ -177,7 +175,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
         self.lock_order(from).await?;
         let rows = self.select(change, after).await?;
         let (mut report, mut keys) = (ReassignReport::default(), Vec::new());
-        for row in &rows {
+        let mut last = None;
+        for row in until_time_is_up(&rows) {
+            last = Some(row.id);
             let might_run_twice = match to {
                 Some(_) => row.kind.rerun().is_some() || self.has_begun(from, &row.kind).await?,
                 None => row.kind.unidentified().is_some() && !keeps_ids,
@@ -201,14 +201,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
             report.moved += 1;
         }
         self.reorder(from, &keys).await?;
-        Ok((report, rows.last().map(|row| row.id)))
+        Ok((report, last))
     }
 
     async fn select(&mut self, change: &Reassignment, after: i64) -> sqlx::Result<Vec<Selected>> {
         let select = Query::<Db>::new(format!(
             "SELECT {} FROM {} WHERE {IS_WAITING} \
              AND consumer_name = $1 AND source = $2 AND ($3 IS NULL OR COALESCE(message_type, '') = $3) \
-             AND id > {after} ORDER BY id LIMIT {BATCH_SIZE} {}",
+             AND id > {after} ORDER BY id LIMIT {MAX_ROWS} {}",
             RowKind::columns::<Db>(),
             self.table,
             Db::FOR_UPDATE,

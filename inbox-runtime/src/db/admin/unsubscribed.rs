@@ -1,6 +1,7 @@
 //! Dead-letters the waiting messages of a local type that an operator has unsubscribed. No handler will run them, so
 //! each would block its ordering key forever.
 
+use super::batch::{MAX_ROWS, until_time_is_up};
 use crate::db::database::Storing;
 use crate::db::driver::query::Query;
 use crate::db::tables::stored::rows::StoredRows;
@@ -10,9 +11,6 @@ use crate::db::values::status::IS_OPEN;
 
 const UNSUBSCRIBED: &str = "an operator unsubscribed the consumer from the type of this waiting message; discard it, \
     or replay it only once a handler takes that type again, because it would block its ordering key until then";
-
-/// The number of rows per transaction. Each takes about ten statements, while the consumer's order lock is held.
-const BATCH_SIZE: usize = 50;
 
 impl<Db: Storing> StoredRows<'_, Db> {
     /// Dead-letters a batch of the rows after the id `after` that the type `name` selects, and that the `remaining`
@@ -31,7 +29,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let select = Query::<Db>::new(format!(
             "SELECT id, message_type FROM {} WHERE {IS_OPEN} AND consumer_name = $1 AND source = $2 \
              AND ($3 IS NULL OR message_type = $3) AND recipients IS NULL AND id > {after} \
-             ORDER BY id LIMIT {BATCH_SIZE} {}",
+             ORDER BY id LIMIT {MAX_ROWS} {}",
             self.table,
             Db::FOR_UPDATE,
         ));
@@ -40,7 +38,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .text(destination)
             .text((name != ANY).then_some(name));
         let (mut canceled, mut last) = (0, None);
-        for row in select.uncached().all(self.conn).await? {
+        let rows = select.uncached().all(self.conn).await?;
+        for row in until_time_is_up(&rows) {
             let (id, message_type) = (row.integer(0)?, row.optional_text(1)?);
             last = Some(id);
             if remaining.selecting(message_type.as_deref()).is_none() {

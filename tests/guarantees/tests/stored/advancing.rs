@@ -22,7 +22,7 @@ async fn end_and_crash<Db: TestDatabase>(fleet: &Fleet<Db>, id: &str) {
 }
 
 /// Returns a pool whose round trips are recorded.
-async fn tapped(fleet: &Fleet<Postgres>) -> (RoundTrips, PgPool, Tap) {
+pub(crate) async fn tapped(fleet: &Fleet<Postgres>) -> (RoundTrips, PgPool, Tap) {
     let direct: PgConnectOptions = fleet.sandbox.url.parse().unwrap();
     let server = format!("{}:{}", direct.get_host(), direct.get_port());
     let trips = RoundTrips::default();

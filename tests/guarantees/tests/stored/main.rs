@@ -44,5 +44,6 @@ mod waking;
 
 #[cfg(feature = "servers")]
 mod slow {
+    mod distant;
     mod outages;
 }

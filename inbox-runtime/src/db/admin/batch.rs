@@ -1,0 +1,23 @@
+//! Limits the batches that need several round trips for each row.
+//!
+//! From 20 ms away, 200 such rows would exceed the transaction's time limit, on every try.
+
+use std::time::{Duration, Instant};
+
+/// The number of rows that a batch selects.
+pub(super) const MAX_ROWS: usize = 200;
+
+/// When a batch takes no further row. Its consumer's ordering keys cannot advance until it commits.
+const MAX_TIME: Duration = Duration::from_millis(500);
+
+/// Yields the first row, and then more until the time is up. The next batch selects the rest again.
+pub(super) fn until_time_is_up<T>(rows: &[T]) -> impl Iterator<Item = &T> {
+    let (mut rows, mut started) = (rows.iter(), None);
+    std::iter::from_fn(move || {
+        if started.is_some_and(|at: Instant| at.elapsed() >= MAX_TIME) {
+            return None;
+        }
+        started.get_or_insert_with(Instant::now);
+        rows.next()
+    })
+}

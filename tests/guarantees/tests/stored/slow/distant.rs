@@ -1,0 +1,61 @@
+//! An operator's batches stay within their time limit, however long a round trip takes.
+
+use inbox_guarantees::BuilderExt as _;
+use inbox_runtime::admin::{Admin, Filter, Reassignment, ReplayRequest};
+use inbox_runtime::schema::Tables;
+use sqlx::Postgres;
+
+use crate::advancing::tapped;
+use crate::fleet::{Fleet, ORDERED, ids};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_rows_are_reassigned_in_separate_transactions() {
+    let (fleet, ids) = (Fleet::<Postgres>::new().await, ids(1, 3));
+    fleet.store(ORDERED, &ids).await;
+    let successor = || {
+        fleet
+            .builder(ORDERED)
+            .source("invoices", fleet.sandbox.broker.queue("invoices"))
+    };
+    successor().build().await.unwrap();
+    let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.6); RETURN new; END';
+        CREATE TRIGGER slow BEFORE UPDATE OF source ON inbox_messages FOR EACH ROW EXECUTE FUNCTION slow()";
+    fleet.sandbox.run(slow).await;
+
+    let admin = fleet.sandbox.admin().await;
+    let change = Reassignment::new("billing", "orders").to_source("invoices");
+    assert_eq!(
+        admin
+            .messages()
+            .reassign(&change, "ada")
+            .await
+            .unwrap()
+            .moved,
+        3
+    );
+    let transactions = "SELECT count(DISTINCT xmin::text) FROM inbox_messages";
+    assert_eq!(fleet.sandbox.number(transactions).await, 3);
+    let running = successor().start().await;
+    fleet.expect_in_order(&ids).await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rerun_takes_no_round_trip_for_each_key() {
+    let (fleet, ids) = (Fleet::<Postgres>::new().await, ids(200, 1));
+    let running = fleet.inbox(ORDERED).start().await;
+    fleet.publish(&ids);
+    fleet.until_rows(200, "done_at IS NOT NULL").await;
+
+    let (trips, pool, _tap) = tapped(&fleet).await;
+    let admin = Admin::open(pool, &Tables::default()).await.unwrap();
+    let request = ReplayRequest::new("vat", "ada", "the VAT was wrong");
+    admin
+        .messages()
+        .replay(&Filter::new().consumer("billing"), request, drop)
+        .await
+        .unwrap();
+    assert!(trips.seen().len() < ids.len(), "{}", trips.seen().len());
+    fleet.sandbox.until_count(400, "ledger").await;
+    running.stop().await;
+}
