@@ -88,7 +88,7 @@
 //!
 //! - [`TestInbox`](testing::TestInbox) runs handlers in tests, with duplicates, crashes and a simulated clock.
 //! - [`Monitor`](monitor::Monitor) provides counters and health checks.
-//! - [`Admin`](admin::Admin) manages dead letters, stored messages and the outbox. The `inbox-console` crate builds
+//! - [`Admin`](admin::Admin) manages dead letters, waiting messages and the outbox. The `inbox-console` crate builds
 //!   [a CLI and a dashboard](guide::operating) on it.
 //!
 //! Handlers that use diesel-async, tokio-postgres or an older sqlx need [the `inbox-lend` crate](guide::other_drivers).

@@ -75,7 +75,7 @@ impl Books {
             return Err(format!("{billed} EUR were billed instead of {total}").into());
         }
         println!(
-            "\nChecked: each order was billed once and replayed once, in order per customer. Total: {total} EUR."
+            "\nChecked: each order was billed once and rerun once, in order per customer. Total: {total} EUR."
         );
         Ok(())
     }

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, RerunRequest};
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{BoxError, Envelope, Inbox};
@@ -52,7 +52,7 @@ async fn week() -> Result<(), BoxError> {
 
     crash(&mut books, &file).await?;
     blocked_key(&mut books, &admin).await?;
-    replay(&mut books, &admin).await?;
+    rerun(&mut books, &admin).await?;
     books.check(8 * 119 + 120).await
 }
 
@@ -128,7 +128,7 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
         .ok_or("the blocking message has no dead letter")?;
     println!(
         "Customer {} is blocked at {} ({}), with {} more waiting.",
-        blocked.ordering_key, blocked.message_id, letter.failure, blocked.waiting
+        blocked.ordering_key, blocked.message_id, letter.failure, blocked.blocked_messages
     );
 
     println!(
@@ -139,20 +139,20 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
     run_during(inbox, books.watch(2)).await
 }
 
-async fn replay(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
+async fn rerun(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
     println!("\nThursday: Germany's rate is 19%, not 16%. A new release fixes it.");
     let orders = Filter::new().consumer("invoices");
     let inbox = worker(&books.pool, RIGHT).build().await?;
 
-    let request = ReplayRequest::new("tax-19", "grace", "the German rate was wrong");
+    let request = RerunRequest::new("tax-19", "grace", "the German rate was wrong");
     println!(
         "\nFriday: {}.",
-        admin.messages().replay(&orders, request, |_| {}).await?
+        admin.messages().rerun(&orders, request, |_| {}).await?
     );
     run_during(inbox, books.watch(9)).await?;
     println!(
-        "The same replay again, by mistake: {}.",
-        admin.messages().replay(&orders, request, |_| {}).await?
+        "The same rerun again, by mistake: {}.",
+        admin.messages().rerun(&orders, request, |_| {}).await?
     );
     Ok(())
 }

@@ -32,7 +32,7 @@ async fn invoice(
             order.country
         )));
     };
-    // A replay does not undo the first run, so bill only the difference.
+    // A rerun does not undo the first run, so bill only the difference.
     sqlx::query(
         "INSERT INTO invoices (customer, number, amount)
          SELECT ?1, ?2, ?3 - coalesce(sum(amount), 0) FROM invoices WHERE customer = ?1 AND number = ?2",

@@ -155,7 +155,7 @@ impl FromDelivery for Attempt {
 /// message id, the tenant and the step name. It stays the same across attempts, restarts and restores, and differs
 /// between installations.
 ///
-/// A replay also uses the same key, so a service that still remembers the key does not act again.
+/// A replay or rerun also uses the same key, so a service that still remembers the key does not act again.
 ///
 /// [`Steps`](crate::Steps) also stores the result of each call, and does not hold a transaction open during it.
 ///

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
     Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
-    Reassignment, ReplayRequest, ResendReport,
+    Reassignment, RerunRequest, ResendReport,
 };
 
 use super::format::{self, plural};
@@ -26,7 +26,7 @@ pub(super) enum Action {
         change: Reassignment,
         changes_consumer: bool,
     },
-    ReplayProcessed {
+    Rerun {
         filter: Filter,
         id: String,
         reason: String,
@@ -82,7 +82,7 @@ impl Action {
         | Self::ForceReplayAll(filter)
         | Self::DiscardAll(filter)
         | Self::ForgetAll(filter)
-        | Self::ReplayProcessed { filter, .. } = &mut self
+        | Self::Rerun { filter, .. } = &mut self
         {
             *filter = filter.clone().as_of(time);
         }
@@ -149,7 +149,7 @@ impl Action {
                 format!("reassign {change}, where they start over without their attempts and order")
             }
             Self::Reassign { change, .. } => format!("reassign {change}"),
-            Self::ReplayProcessed { filter, reason, .. } => {
+            Self::Rerun { filter, reason, .. } => {
                 let messages = counted("processed message");
                 format!("apply {messages} a second time ({reason}; {filter})")
             }
@@ -226,7 +226,7 @@ impl Action {
             | Self::DiscardAll(filter)
             | Self::ForgetAll(filter) => admin.dead_letters().count(filter).await,
             Self::RetryAllNow(filter) => admin.messages().count_delayed(filter).await,
-            Self::ReplayProcessed { filter, .. } => admin.messages().count_processed(filter).await,
+            Self::Rerun { filter, .. } => admin.messages().count_processed(filter).await,
             Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
             Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
             Self::Erase(filter) => admin.count_erasable(filter).await,
@@ -257,9 +257,9 @@ impl Action {
                 let report = messages.reassign(change, by).await?;
                 Outcome::new(report.moved, report.to_string())
             }
-            Self::ReplayProcessed { filter, id, reason } => {
-                let request = ReplayRequest::new(id, by, reason);
-                let report = messages.replay(filter, request, progress).await?;
+            Self::Rerun { filter, id, reason } => {
+                let request = RerunRequest::new(id, by, reason);
+                let report = messages.rerun(filter, request, progress).await?;
                 Outcome::new(report.queued, report.to_string())
             }
             Self::RetryAllOutbox => total(outbox.retry_all(by).await?, "due now"),

@@ -54,7 +54,7 @@ pub(super) fn retention(consumers: &[ConsumerRecord]) -> Table {
 fn state(kind: RecordKind) -> Cell {
     match kind {
         RecordKind::Processed => State("processed", true),
-        RecordKind::Stored => Cell::text("stored"),
+        RecordKind::Retained => Cell::text("retained"),
         RecordKind::Waiting(_) => Cell::text("waiting"),
         RecordKind::Running => Cell::text("running"),
         RecordKind::Attempted => Cell::text("attempted"),

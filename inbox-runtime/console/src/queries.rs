@@ -17,7 +17,7 @@ pub(super) const STATUS_TIMEOUT: Duration = Duration::from_mins(1);
 /// The states of unsent messages with their names, the most urgent first.
 pub(super) const OUTBOX_STATES: [(&str, OutboxState); 5] = [
     ("dead", OutboxState::Dead),
-    ("waiting", OutboxState::Waiting),
+    ("deferred", OutboxState::Deferred),
     ("pending", OutboxState::Pending),
     ("resending", OutboxState::Resending),
     ("scheduled", OutboxState::Scheduled),

@@ -20,7 +20,7 @@ impl Action {
         | Self::DiscardAll(filter)
         | Self::ForgetAll(filter)
         | Self::RetryAllNow(filter)
-        | Self::ReplayProcessed { filter, .. }
+        | Self::Rerun { filter, .. }
         | Self::Erase(filter)
         | Self::Purge(filter) = self
         {
@@ -54,7 +54,7 @@ impl Action {
             | Self::DiscardAll(filter)
             | Self::ForgetAll(filter)
             | Self::RetryAllNow(filter)
-            | Self::ReplayProcessed { filter, .. }
+            | Self::Rerun { filter, .. }
             | Self::Erase(filter)
             | Self::Purge(filter) => Some(filter),
             _ => None,

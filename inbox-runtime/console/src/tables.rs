@@ -5,8 +5,8 @@ use std::time::Duration;
 use inbox_runtime::Envelope;
 use inbox_runtime::admin::{
     AuditEntry, BlockedKey, CatchUp, ConsumerState, ConsumerStatus, DeadLetterCause,
-    DeadLetterEntry, DeadLetterReason, MessageCounts, Partition, ProcessState, Status, StoredEntry,
-    StoredMessage, TableStats, Unfinished, WaitingEntry, WaitingState,
+    DeadLetterEntry, DeadLetterReason, MessageCounts, Partition, ProcessState, ProcessedEntry,
+    Status, TableStats, Unfinished, WaitingDetails, WaitingEntry, WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
 use serde::Serialize;
@@ -37,7 +37,7 @@ fn warning(status: &Status, word: &'static str) -> Cell {
 
 pub(super) fn unfinished(found: &Unfinished) -> Table {
     let outbox = found.outbox;
-    let unsent = outbox.pending + outbox.waiting + outbox.resending;
+    let unsent = outbox.pending + outbox.deferred + outbox.resending;
     let unless_none = |count, age| if_any(count, |_| Span(age));
     let row = [
         ("dead letters", if_any(found.dead_letters, Count)),
@@ -597,7 +597,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
     Table::new("Waiting messages", "No messages are waiting.", rows).without_empty("tenant")
 }
 
-pub(super) fn waiting_message(message: &StoredMessage) -> Table {
+pub(super) fn waiting_message(message: &WaitingDetails) -> Table {
     let entry = &message.entry;
     let steps = (!message.steps.is_empty()).then(|| message.steps.join(", "));
     let row = [
@@ -654,7 +654,7 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
             ("tenant", key.tenant.as_ref().into()),
             ("ordering key", Cell::text(&key.ordering_key)),
             ("message id", Cell::text(&key.message_id)),
-            ("waiting", Number(key.waiting)),
+            ("blocked", Number(key.blocked_messages)),
             (
                 "dead letter",
                 letter.map_or(Empty, |letter| Id(letter.id.into())),
@@ -665,7 +665,7 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
     Table::new("Blocked ordering keys", "No keys are blocked.", rows).without_empty("tenant")
 }
 
-pub(super) fn stored(entries: &[StoredEntry]) -> Table {
+pub(super) fn processed(entries: &[ProcessedEntry]) -> Table {
     let rows = entries.iter().map(|entry| {
         [
             ("received", Time(entry.received_at)),
@@ -675,7 +675,7 @@ pub(super) fn stored(entries: &[StoredEntry]) -> Table {
             ("type", entry.message_type.as_ref().into()),
         ]
     });
-    Table::new("Processed stored messages", "No messages found.", rows).without_empty("tenant")
+    Table::new("Processed messages", "No messages found.", rows).without_empty("tenant")
 }
 
 pub(super) fn outbox(entries: &[Unsent]) -> Table {

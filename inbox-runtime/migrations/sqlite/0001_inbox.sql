@@ -95,7 +95,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 --   waiting     behind an earlier message with the same consumer and ordering key
 --   pending     can be leased from next_attempt_at on
 --   processing  leased until next_attempt_at
---   done        processed, and kept for replays
+--   done        processed, and kept for reruns
 --   dead        dead-lettered
 --   stopped     dead-lettered, and blocks its ordering key
 --
@@ -104,7 +104,7 @@ CREATE INDEX inbox_attempts_last_failed_at ON inbox_attempts (consumer_name, las
 -- one, whose row is then deleted, unless its handler is in stored mode.
 -- `claimed_at`, `claimed_by` and `claim_token` describe the lease. A finished row keeps `claimed_at` until its ordering
 -- key has advanced. If its process crashes before that, the reaper finds the key by it.
--- `is_retry` is 0 until a stored message is delayed or replayed. The two kinds of rows are leased separately.
+-- `is_retry` is 0 until a stored message is delayed, replayed or rerun. The two kinds of rows are leased separately.
 -- Each delay resets `stored_at`, so the first one sets `delayed_since` to when the message was received or replayed.
 -- For an unidentified message, it is the first failure.
 -- `requested_until` is the end of the last delay that the handler asked for. Such a wait raises no alert for an hour.

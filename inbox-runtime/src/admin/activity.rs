@@ -51,7 +51,7 @@ pub struct ConsumerStatus {
     /// A source's count includes the types that only other consumers take. If a count is unknown, this is the sum of
     /// the others, or `None` if that is zero.
     pub backlog: Option<u64>,
-    /// Whether more than `backlog` may be waiting, because a count is unknown or has reached its limit.
+    /// Whether the backlog may be larger than `backlog`, because a count is unknown or has reached its limit.
     pub is_backlog_partial: bool,
     /// The stored and parked messages that are due. Delayed messages do not count.
     pub due: u64,
@@ -125,7 +125,7 @@ pub enum ConsumerState {
 /// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for (name, source) in admin.status().await?.sources {
-///     println!("{name}: {:?} waiting", source.backlog);
+///     println!("{name}: a backlog of {:?}", source.backlog);
 /// }
 /// # Ok(()) }
 /// ```

@@ -53,7 +53,7 @@ fn is_current(counts: &RowCounts, acted_at: Option<SystemTime>, now: SystemTime)
 fn reuse_time(counts: &RowCounts) -> Duration {
     let (rows, outbox) = (counts.unfinished, counts.unfinished.outbox);
     let unsent =
-        outbox.pending + outbox.scheduled + outbox.waiting + outbox.dead + outbox.resending;
+        outbox.pending + outbox.scheduled + outbox.deferred + outbox.dead + outbox.resending;
     let total = rows.dead_letters + rows.waiting + rows.blocked_keys + unsent;
     MAX_REUSE.min(REUSE_PER_ROW * u32::try_from(total).unwrap_or(u32::MAX))
 }

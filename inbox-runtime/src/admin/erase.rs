@@ -34,7 +34,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// This removes their payloads, headers, error texts, step results and saved responses, and the payloads and
     /// headers of the messages that they published, local or not. Claims stay, so a copy is still a duplicate. An
-    /// erased message cannot be replayed. See [Finding and erasing messages](crate::guide::finding) for the data that
+    /// erased message cannot run again. See [Finding and erasing messages](crate::guide::finding) for the data that
     /// remains.
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Ids without a tenant select the messages of every tenant.
@@ -46,7 +46,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// waiting, running, unsent or an open dead letter. A message that has begun a [step](crate::Steps) is also
     /// unfinished until it is processed or dead-lettered, or has had no attempt for a day.
     ///
-    /// If a message arrives or is replayed during the call, the call may stop partway with that error or
+    /// If a message arrives or runs again during the call, the call may stop partway with that error or
     /// [`AdminError::Busy`]. It is safe to repeat.
     ///
     /// Also returns an error if the filter is incomplete or has an unsupported condition, or if a statement fails.
@@ -68,7 +68,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             let mut erased = 0;
             for table in Erasable::all::<Db>() {
                 erased += self.erase_from(table, filter).await?;
-                // No replay can start from here on. One that has already started still needs its step results.
+                // No replay or rerun can start from here on. One that has already started still needs its step results.
                 if table == Erasable::Messages {
                     self.check_erasable(filter).await?;
                 }

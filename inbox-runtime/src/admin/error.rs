@@ -2,7 +2,7 @@
 
 use inbox_core::schema::InvalidTableNames;
 
-use crate::db::{MessageRecord, ReplayRecord};
+use crate::db::{MessageRecord, RerunRecord};
 
 /// An error from an [`Admin`](super::Admin) method.
 ///
@@ -78,7 +78,7 @@ pub enum AdminError {
         /// The id of the dead letter.
         id: i64,
     },
-    /// A text argument, such as the operator's name, is blank or cannot be stored.
+    /// A text argument, such as the operator's name, is blank or cannot be saved.
     #[error("{text:?} is not a valid {what}: {problem}")]
     InvalidText {
         /// The kind of argument, for example "operator name".
@@ -185,15 +185,15 @@ pub enum AdminError {
         /// The requested destination.
         destination: String,
     },
-    /// The replay id was already used with a different filter.
+    /// The rerun id was already used with a different filter.
     #[error(
-        "the replay id {:?} was used by {:?} with a different filter ({}); choose a new id, or use that filter to \
-         continue the replay",
+        "the rerun id {:?} was used by {:?} with a different filter ({}); choose a new id, or use that filter to \
+         continue the rerun",
         record.id, record.by, record.filter
     )]
-    ReplayIdUsed {
-        /// The earlier replay with this id.
-        record: Box<ReplayRecord>,
+    RerunIdUsed {
+        /// The earlier rerun with this id.
+        record: Box<RerunRecord>,
     },
     /// Another transaction on the same message did not finish in time.
     #[error("{subject} is locked by a running handler or another operator; try again")]

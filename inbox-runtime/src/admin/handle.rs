@@ -235,7 +235,7 @@ impl<Db: InboxDatabase> Admin<Db> {
 
     /// Returns the latest `limit` changes that operators made, newest first.
     ///
-    /// Entries are kept in `inbox_audit` for 90 days. The entry that records a `Messages::replay` is kept until you
+    /// Entries are kept in `inbox_audit` for 90 days. The entry that records a `Messages::rerun` is kept until you
     /// delete it.
     ///
     /// # Errors

@@ -71,7 +71,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// use inbox_runtime::admin::Period;
     ///
     /// for point in admin.history("billing", Period::Day).await?.points {
-    ///     println!("{:?}: {:?} waiting", point.time, point.backlog);
+    ///     println!("{:?}: a backlog of {:?}", point.time, point.backlog);
     /// }
     /// # Ok(()) }
     /// ```
@@ -114,7 +114,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .open
             .get(&resolution)
             .map_or(expired, |it| it.start);
-        let stored = self.read(|conn, statements| {
+        let reading = self.read(|conn, statements| {
             Box::pin(async move {
                 let [after, before] = [expired, open].map(|time| resolution.row_name(time));
                 ReportRows::<Db>::new(conn, *statements)
@@ -122,7 +122,7 @@ impl<Db: InboxDatabase> Admin<Db> {
                     .await
             })
         });
-        let mut buckets = Vec::from_iter(stored.await?.into_iter().map(|it| it.report));
+        let mut buckets = Vec::from_iter(reading.await?.into_iter().map(|it| it.report));
         buckets.extend(checkpoint.merge(reports));
         buckets.extend(checkpoint.open.into_values());
         buckets.retain(|it| it.resolution == resolution && it.start > expired);

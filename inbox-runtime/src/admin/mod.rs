@@ -1,4 +1,4 @@
-//! Inspects and repairs an inbox through its database: dead letters, stored messages and the outbox.
+//! Inspects and repairs an inbox through its database: dead letters, waiting and processed messages, and the outbox.
 //!
 //! [`Admin`] is the entry point. The CLI and the dashboard are built on its public methods, so your own tools can do
 //! everything that they do. Lists and bulk actions take a [`Filter`].
@@ -44,7 +44,7 @@ pub use error::AdminError;
 pub use handle::{Admin, CheckReport};
 pub use handlers::HandlerStatus;
 pub use history::{History, HistoryPoint, Period};
-pub use messages::{Messages, ReplayReport};
+pub use messages::{Messages, RerunReport};
 pub use outbox::Outbox;
 pub use purge::Expired;
 pub use results::{BulkReport, Page, Progress, TableStats};
@@ -52,11 +52,11 @@ pub use status::{ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]
 pub use crate::db::{
-    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterEntry, DeadLetterId, DeadLetterReason,
-    DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId, OutboxSize, OutboxState,
-    Partition, ReassignReport, Reassignment, RecordKind, ReplayRecord, ReplayRequest, ResendReport,
-    StoredDeadLetter, StoredEntry, StoredMessage, Unfinished, UnknownReason, WaitingEntry,
-    WaitingId, WaitingState,
+    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterId,
+    DeadLetterReason, DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId, OutboxSize,
+    OutboxState, Partition, ProcessedEntry, ReassignReport, Reassignment, RecordKind, RerunRecord,
+    RerunRequest, ResendReport, Unfinished, UnknownReason, WaitingDetails, WaitingEntry, WaitingId,
+    WaitingState,
 };
 pub use crate::observe::{IgnoredMessages, LastError};
 pub use crate::reports::documents::MessageCounts;

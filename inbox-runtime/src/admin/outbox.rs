@@ -101,7 +101,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     ///
     /// # Errors
     ///
-    /// Returns an error if the query fails or the stored headers are invalid.
+    /// Returns an error if the query fails or the saved headers are invalid.
     pub async fn get(&self, id: impl Into<OutboxId>) -> Result<Option<Envelope>, AdminError> {
         let OutboxId(id) = id.into();
         self.read(move |rows| Box::pin(rows.message(id))).await
@@ -118,7 +118,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Makes a dead or scheduled message due immediately.
     ///
-    /// This includes a message that is waiting for its next attempt. A relay sends the message at its next poll,
+    /// This includes a message that is deferred until its next attempt. A relay sends the message at its next poll,
     /// followed by any messages that it was blocking.
     ///
     /// `id` is the row id from [`list`](Self::list), not the message id. `by` is the operator's name for the audit log.
@@ -464,10 +464,10 @@ impl<Db: InboxDatabase> Outbox<Db> {
 
     /// Returns the ids of the unsent messages for a destination, oldest first.
     async fn unsent_ids(&self, destination: &str) -> Result<Vec<i64>, AdminError> {
-        use OutboxState::{Dead, Pending, Resending, Scheduled, Waiting};
+        use OutboxState::{Dead, Deferred, Pending, Resending, Scheduled};
         let mut ids = BTreeSet::new();
         // A relay moves messages through the states in this order, so none is missed.
-        for state in [Scheduled, Pending, Waiting, Resending, Dead] {
+        for state in [Scheduled, Pending, Deferred, Resending, Dead] {
             ids.extend(self.ids(state, Some(destination)).await?);
         }
         Ok(Vec::from_iter(ids))

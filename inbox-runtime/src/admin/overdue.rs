@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Admin, AdminError};
-use crate::db::{Destinations, InboxDatabase, Obstacle, StoredMessage, WaitingState};
+use crate::db::{Destinations, InboxDatabase, Obstacle, WaitingDetails, WaitingState};
 use crate::observe::{Alert, AlertKind};
 use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::{Facts, Overdue};
@@ -118,7 +118,7 @@ fn identify(id: Option<&str>, tenant: Option<&str>, handler: Option<&str>) -> St
     text
 }
 
-fn handler_of<'r>(message: &StoredMessage, running: &[&'r ProcessReport]) -> Option<&'r str> {
+fn handler_of<'r>(message: &WaitingDetails, running: &[&'r ProcessReport]) -> Option<&'r str> {
     let takes = |names: &[String], name: Option<&String>| {
         names.is_empty() || name.is_some_and(|it| names.contains(it))
     };
@@ -154,7 +154,7 @@ fn describe_obstacle(obstacle: &Obstacle) -> String {
 }
 
 /// Describes an overdue message if no running process can lease it.
-fn unmatched(message: &StoredMessage, running: &[&ProcessReport]) -> Option<String> {
+fn unmatched(message: &WaitingDetails, running: &[&ProcessReport]) -> Option<String> {
     let (consumer, source) = (&message.entry.consumer, &message.source);
     let all = running.iter().flat_map(|report| &report.leases);
     let own = Vec::from_iter(all.filter(|it| it.consumer == *consumer));
@@ -193,7 +193,7 @@ fn unmatched(message: &StoredMessage, running: &[&ProcessReport]) -> Option<Stri
 
 /// Says how to end the local subscription that brings more messages like this unmatched one, if there is one.
 fn unsubscribing(
-    message: &StoredMessage,
+    message: &WaitingDetails,
     running: &[&ProcessReport],
     destinations: &Destinations,
 ) -> Option<String> {

@@ -8,7 +8,7 @@ use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 use super::{
-    Admin, AdminError, DeadLetterEntry, Filter, OutboxState, Period, Reassignment, ReplayRequest,
+    Admin, AdminError, DeadLetterEntry, Filter, OutboxState, Period, Reassignment, RerunRequest,
 };
 use crate::db::InboxDatabase;
 
@@ -58,12 +58,12 @@ pub(crate) fn call_all<'a, Db: InboxDatabase>(
         letters.replay(id, text).await?;
         letters.replay_all(filter, text, drop).await?;
 
-        let (messages, request) = (admin.messages(), ReplayRequest::new(text, text, text));
+        let (messages, request) = (admin.messages(), RerunRequest::new(text, text, text));
         messages.count_processed(filter).await?;
         messages.dead_letter(id, text).await?;
         messages.processed(filter).await?;
         messages.reassign(change, text).await?;
-        messages.replay(filter, request, drop).await?;
+        messages.rerun(filter, request, drop).await?;
         messages.resume(id, text).await?;
         messages.retry_now(filter, text, drop).await?;
         messages.skip(id, text).await?;

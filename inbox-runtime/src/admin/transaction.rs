@@ -53,7 +53,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         reading.err_into()
     }
 
-    /// Runs queries on the table of stored messages.
+    /// Runs queries on the messages table.
     pub(super) fn read_messages<'a, T: Send + 'a>(
         &'a self,
         queries: impl for<'c> FnOnce(

@@ -70,8 +70,8 @@ impl<Db: InboxDatabase> Admin<Db> {
             return Ok(());
         }
         let dead = self.oldest_failure(OutboxState::Dead).await?;
-        let of_lag = if let Some(waiting) = self.oldest_failure(OutboxState::Waiting).await? {
-            Some(waiting)
+        let of_lag = if let Some(deferred) = self.oldest_failure(OutboxState::Deferred).await? {
+            Some(deferred)
         } else if let Some(resending) = self.oldest_failure(OutboxState::Resending).await? {
             Some(format!(
                 "a resend is failing (see `inbox outbox cancel-resend`); {resending}"
@@ -80,7 +80,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             let text = "no running process has a relay with a publisher; start one, or publish with `.local()`";
             Some(text.to_owned())
         } else {
-            let blocking = dead.as_ref().filter(|_| size.waiting > 0);
+            let blocking = dead.as_ref().filter(|_| size.deferred > 0);
             blocking.map(|dead| format!("messages wait behind a dead letter; {dead}"))
         };
         for (kind, detail) in outbox_problems(size, [dead, of_lag]) {

@@ -39,7 +39,7 @@ pub(super) fn check_name(by: &str) -> Result<(), AdminError> {
     check_text("operator name", by, MAX_NAME_BYTES)
 }
 
-/// Rejects text that is blank or cannot be stored unchanged.
+/// Rejects text that is blank or cannot be saved unchanged.
 pub(super) fn check_text(
     what: &'static str,
     text: &str,

@@ -59,9 +59,9 @@ pub use admin::{
     find::{MessageRecord, RecordKind},
     outbox::OutboxEntry,
     reassign::{ReassignReport, Reassignment},
-    replay::{ReplayRecord, ReplayRequest},
-    scan::StoredEntry,
-    waiting::{StoredMessage, WaitingEntry},
+    rerun::{RerunRecord, RerunRequest},
+    scan::ProcessedEntry,
+    waiting::{WaitingDetails, WaitingEntry},
 };
 pub use database::InboxDatabase;
 pub use driver::begin::Begin;
@@ -109,8 +109,8 @@ pub use values::content::Content;
 pub(crate) use values::content::Received;
 pub(crate) use values::dead_letter::INVENTORY;
 pub use values::dead_letter::{
-    DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
-    StoredDeadLetter, UnknownReason,
+    DeadLetter, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterReason,
+    ExistingEntry, UnknownReason,
 };
 pub use values::failure_text::FailureText;
 pub(crate) use values::local::{Destinations, LocalOptions, LocalSubscription, Subscribers};

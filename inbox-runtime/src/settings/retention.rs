@@ -87,7 +87,7 @@ impl Retention {
     ///
     /// **A message that is delivered again after this time is processed again.** The time must therefore exceed the
     /// [redelivery window](crate::SourceConfig::redelivery_window) of every source by at least an hour. Attempt counts
-    /// expire after the same time. The results of steps do too, unless their message can still be replayed.
+    /// expire after the same time. The results of steps do too, unless their message can still run again.
     ///
     /// A handler with `created_at` dead-letters such a message instead, so it can have a shorter retention.
     ///
@@ -103,7 +103,7 @@ impl Retention {
         self
     }
 
-    /// Sets how long a finished stored message is kept for replay, from zero to 100 years. Defaults to 7 days.
+    /// Sets how long a finished stored message is kept for reruns, from zero to 100 years. Defaults to 7 days.
     ///
     /// Its claim is kept for the [processed](Self::processed) time, so a short time does not let duplicates through.
     /// A replayed dead letter also loses its payload, headers and error text this long after its replay.

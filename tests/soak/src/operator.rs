@@ -272,7 +272,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let has_claim = found.iter().any(|it| it.kind == RecordKind::Processed);
         let has_payload = found
             .iter()
-            .any(|it| it.kind == RecordKind::Stored && !it.is_erased);
+            .any(|it| it.kind == RecordKind::Retained && !it.is_erased);
         if has_payload || !has_claim {
             let violation = format!("{} was erased, but has {found:?}", entry.message_id);
             self.counts.now().violations.push(violation);

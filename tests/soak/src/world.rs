@@ -88,7 +88,7 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         let retried = admin.messages().retry_now(&all, BY, drop).await;
         retried.expect("the delays can be ended");
         let outbox = admin.outbox();
-        let waiting = outbox.list(OutboxState::Waiting, &all.limit(1000)).await;
+        let waiting = outbox.list(OutboxState::Deferred, &all.limit(1000)).await;
         for entry in waiting.expect("the outbox can be listed").entries {
             // This fails for a message that is only waiting behind another one.
             let _ = outbox.retry(entry.id, BY).await;

@@ -112,9 +112,9 @@ pub(super) enum CliCommand {
     /// List and unblock ordering keys that are blocked by a failed message
     #[command(subcommand)]
     Blocked(Blocked),
-    /// List and replay processed messages (stored mode only)
+    /// List and rerun processed messages (stored mode only)
     #[command(subcommand)]
-    Stored(Stored),
+    Processed(Processed),
     /// List, retry, redirect and discard unsent outbox messages, accept a moved broker, and reset retention
     #[command(subcommand)]
     Outbox(Outbox),
@@ -336,22 +336,22 @@ pub(super) enum Blocked {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Stored {
+pub(super) enum Processed {
     /// List processed messages, newest first
     List {
         #[command(flatten)]
-        filter: StoredFilter,
+        filter: ProcessedFilter,
         #[command(flatten)]
         limit: Limit,
     },
     /// Run processed messages through their handler a second time
-    Replay {
+    Rerun {
         #[command(flatten)]
-        filter: StoredFilter,
-        /// A name for this replay, such as a ticket number. Each message is replayed only once per name
+        filter: ProcessedFilter,
+        /// A name for this rerun, such as a ticket number. Each message is rerun only once per name
         #[arg(long)]
-        replay_id: String,
-        /// The reason for the replay, for the audit log
+        rerun_id: String,
+        /// The reason for the rerun, for the audit log
         #[arg(long)]
         reason: String,
     },
@@ -520,7 +520,7 @@ pub(super) struct WaitingFilter {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct StoredFilter {
+pub(super) struct ProcessedFilter {
     #[command(flatten)]
     messages: MessageFilter,
     /// Filter by message type
@@ -596,7 +596,7 @@ impl WaitingFilter {
     }
 }
 
-impl StoredFilter {
+impl ProcessedFilter {
     pub(super) fn build(self, now: SystemTime) -> Filter {
         let filter = self.messages.build(now);
         match self.message_type {

@@ -16,8 +16,8 @@ use sqlx::{Connection, Pool};
 use tokio::net::TcpListener;
 
 use super::arguments::{
-    Blocked, CliCommand, Consumers, DeadLetters, Ids, Options, Outbox, Partitions, Stored, Waiting,
-    in_period,
+    Blocked, CliCommand, Consumers, DeadLetters, Ids, Options, Outbox, Partitions, Processed,
+    Waiting, in_period,
 };
 use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
@@ -235,10 +235,10 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 }
                 return Ok(true);
             }
-            CliCommand::Stored(Stored::List { filter, limit }) => {
+            CliCommand::Processed(Processed::List { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let processed = admin.messages().processed(&filter).await?;
-                output.list("stored", &processed, &tables::stored(&processed));
+                output.list("processed", &processed, &tables::processed(&processed));
                 return Ok(true);
             }
             CliCommand::Outbox(Outbox::List {
@@ -324,13 +324,13 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 Action::rows(RowAction::Resume, ids)
             }
             CliCommand::Blocked(Blocked::Skip(Ids { ids })) => Action::rows(RowAction::Skip, ids),
-            CliCommand::Stored(Stored::Replay {
+            CliCommand::Processed(Processed::Rerun {
                 filter,
-                replay_id,
+                rerun_id,
                 reason,
-            }) => Action::ReplayProcessed {
+            }) => Action::Rerun {
                 filter: filter.build(now),
-                id: replay_id,
+                id: rerun_id,
                 reason,
             },
             CliCommand::Outbox(Outbox::Retry(target)) => match target.all {

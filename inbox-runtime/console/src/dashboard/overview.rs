@@ -73,7 +73,7 @@ fn tiles(status: &Status) -> Markup {
         ("waiting in the database", rows.waiting, "waiting"),
         (
             "unsent in the outbox",
-            outbox.pending + outbox.waiting + outbox.resending,
+            outbox.pending + outbox.deferred + outbox.resending,
             "outbox",
         ),
     ];

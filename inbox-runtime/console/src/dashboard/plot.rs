@@ -48,7 +48,7 @@ const CHARTS: [Chart; 4] = [
         unit: "messages",
         min_top: 4.0,
         format: amount,
-        series: &[("waiting", "backlog", |it| Some(it.backlog? as f64))],
+        series: &[("backlog", "backlog", |it| Some(it.backlog? as f64))],
     },
     Chart {
         title: "Handler time",

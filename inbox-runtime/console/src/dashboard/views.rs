@@ -260,11 +260,11 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
     let waiting = messages.waiting(&filter.limit(ROWS)).await?;
     let of_keys = request.params.without("state").filter()?;
     let blocked = messages.blocked(&paged(of_keys, request)?).await?;
-    let (delayed, heads) = (tables::waiting(&waiting), tables::blocked(&blocked.entries));
-    let has_tenants = delayed.columns.contains(&"tenant") || heads.columns.contains(&"tenant");
+    let (entries, heads) = (tables::waiting(&waiting), tables::blocked(&blocked.entries));
+    let has_tenants = entries.columns.contains(&"tenant") || heads.columns.contains(&"tenant");
     let content = html! {
         div.heading {
-            h1 { (delayed.title) }
+            h1 { (entries.title) }
             @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-all", None)) }
         }
         (filter_form(&request.params, WAITING_FIELDS, has_tenants))
@@ -283,7 +283,7 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
             h2 { "Messages" }
         }
         @let actions = [("Retry selected", "retry-now"), ("Dead-letter selected…", "dead-letter")];
-        (selectable(request, "messages", &actions, &delayed, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
+        (selectable(request, "messages", &actions, &entries, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
         @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ": those that block their keys, then new messages, then retries." } }
     };
     Ok(("Waiting".to_owned(), content))
@@ -328,7 +328,7 @@ async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
     let unsent = unsent(admin, None, &Filter::new().limit(ROWS)).await?;
     let counts = [
         ("dead", size.dead),
-        ("waiting", size.waiting),
+        ("deferred", size.deferred),
         ("pending", size.pending),
         ("resending", size.resending),
         ("scheduled", size.scheduled),

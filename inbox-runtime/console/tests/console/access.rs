@@ -68,7 +68,7 @@ async fn list_everything(url: &str) {
         "dead-letters",
         "waiting",
         "blocked",
-        "stored",
+        "processed",
         "outbox",
     ] {
         inbox(url, &format!("{subject} list"), 0).await;

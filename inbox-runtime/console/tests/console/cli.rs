@@ -110,7 +110,7 @@ on_each_database_tiered!(
             );
         }
         assert_eq!(
-            asked(url, "blocked list", 0).await["blocked"][1]["waiting"],
+            asked(url, "blocked list", 0).await["blocked"][1]["blocked_messages"],
             1
         );
         assert_eq!(
@@ -206,10 +206,10 @@ on_each_database_tiered!(
             .until_count(3, "inbox_messages WHERE status = 'done'")
             .await;
         assert_eq!(
-            asked(url, "stored list --limit 1 --message-id ok-2", 0).await["stored"][0]["consumer"],
+            asked(url, "processed list --limit 1 --message-id ok-2", 0).await["processed"][0]["consumer"],
             "invoices"
         );
-        let unscoped = "stored replay --since 2020-01-01T00:00Z --replay-id t-6 --reason vat";
+        let unscoped = "processed rerun --since 2020-01-01T00:00Z --rerun-id t-6 --reason vat";
         assert!(
             inbox(url, &format!("{unscoped} --yes"), 2)
                 .await
@@ -223,8 +223,8 @@ on_each_database_tiered!(
             assert!(question.contains(named), "{question}");
         }
         for changed in [1, 0] {
-            let replay = "stored replay --consumer invoices --message-id ok-2 --since 2020-01-01T00:00Z --replay-id t-7 --reason vat --yes";
-            assert_eq!(asked(url, replay, 0).await["changed"], changed);
+            let rerun = "processed rerun --consumer invoices --message-id ok-2 --since 2020-01-01T00:00Z --rerun-id t-7 --reason vat --yes";
+            assert_eq!(asked(url, rerun, 0).await["changed"], changed);
         }
         incident
             .sandbox

@@ -8,7 +8,7 @@ use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Admin, AdminError, Filter, ReplayRequest};
+use inbox_runtime::admin::{Admin, AdminError, Filter, RerunRequest};
 use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::handler::Response;
@@ -125,7 +125,10 @@ on_each_database_tiered!(
         sandbox.until_count(5, "ledger").await;
         let url = &url_of(&sandbox);
 
-        assert_eq!(found(url, "1").await, ["scoped/processed", "scoped/stored"]);
+        assert_eq!(
+            found(url, "1").await,
+            ["scoped/processed", "scoped/retained"]
+        );
         assert_eq!(found(url, "2").await.len(), 4);
         assert!(
             inbox(url, "erase --all-consumers 2 --yes", 2)
@@ -256,7 +259,7 @@ on_each_database_tiered!(
             [
                 "acme/cards/processed",
                 "acme/cards/step_completed/charge/erased",
-                "acme/cards/stored/erased",
+                "acme/cards/retained/erased",
                 "acme/sent/receipts/erased",
             ]
         );
@@ -291,7 +294,7 @@ on_each_database_tiered!(
         assert_eq!(
             asked(
                 url,
-                "stored replay --all-consumers --tenant acme --replay-id 1 --reason vat --yes",
+                "processed rerun --all-consumers --tenant acme --rerun-id 1 --reason vat --yes",
                 0
             )
             .await["changed"],
@@ -399,7 +402,7 @@ on_each_database_tiered!(
 );
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
+async fn only_one_of_a_concurrent_erasure_and_rerun_succeeds() {
     let incident = Incident::<Postgres>::new().await;
     incident
         .sandbox
@@ -429,9 +432,9 @@ async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
     let [first, second] =
         ["ok-8", "ok-9"].map(|id| Filter::new().all_consumers().message_ids([id]));
 
-    let replay =
+    let rerun =
         winner("UPDATE inbox_messages SET status = 'pending' WHERE message_id = 'ok-8'").await;
-    let (erased, ()) = tokio::join!(admin.erase(&first, "ada"), commit(replay));
+    let (erased, ()) = tokio::join!(admin.erase(&first, "ada"), commit(rerun));
     assert!(
         matches!(erased, Err(AdminError::Unfinished { .. })),
         "{erased:?}"
@@ -441,12 +444,12 @@ async fn only_one_of_a_concurrent_erasure_and_replay_succeeds() {
 
     let erase =
         winner("UPDATE inbox_messages SET erased_at = stored_at WHERE message_id = 'ok-9'").await;
-    let (messages, request) = (admin.messages(), ReplayRequest::new("1", "ada", "vat"));
-    let (replayed, ()) = tokio::join!(messages.replay(&second, request, |_| ()), commit(erase));
-    assert_eq!(replayed.unwrap().queued, 0);
+    let (messages, request) = (admin.messages(), RerunRequest::new("1", "ada", "vat"));
+    let (report, ()) = tokio::join!(messages.rerun(&second, request, |_| ()), commit(erase));
+    assert_eq!(report.unwrap().queued, 0);
     assert_eq!(
         found(&incident.sandbox.url, "ok-9").await,
-        ["invoices/processed", "invoices/stored/erased"]
+        ["invoices/processed", "invoices/retained/erased"]
     );
 }
 

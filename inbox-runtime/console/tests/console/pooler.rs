@@ -123,8 +123,8 @@ mod slow {
              blocked list
              blocked resume {resumed}
              blocked skip {skipped}
-             stored list
-             stored replay --consumer invoices --since 2020-01-01T00:00Z --replay-id t-1 --reason vat
+             processed list
+             processed rerun --consumer invoices --since 2020-01-01T00:00Z --rerun-id t-1 --reason vat
              outbox list
              outbox discard {unsent}
              outbox retry --all

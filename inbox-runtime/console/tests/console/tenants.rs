@@ -168,10 +168,10 @@ on_each_database_tiered!(
             .until_count(3, "inbox_messages WHERE status = 'done'")
             .await;
         assert_eq!(
-            listed(url, "stored list --tenant é_acme", &columns).await,
+            listed(url, "processed list --tenant é_acme", &columns).await,
             ["é_acme ok-2 null"]
         );
-        assert_eq!(changed(url, "stored replay --all-consumers --tenant é_acme --message-id ok-2 --replay-id 7 --reason vat").await, 1);
+        assert_eq!(changed(url, "processed rerun --all-consumers --tenant é_acme --message-id ok-2 --rerun-id 7 --reason vat").await, 1);
         booked(&incident, "é_acme", &["ok-2", "ok-2"]).await;
         incident.running.stop().await;
     }

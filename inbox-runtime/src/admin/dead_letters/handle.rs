@@ -7,7 +7,7 @@ use crate::db::InboxDatabase;
 
 /// A handle for listing, replaying and discarding dead letters. Created by [`Admin::dead_letters`].
 ///
-/// A message that fails permanently is stored as a dead letter, with its original bytes and the reason. It stays until
+/// A message that fails permanently is saved as a dead letter, with its original bytes and the reason. It stays until
 /// an operator replays or discards it.
 ///
 /// | reason | meaning | remedy |

@@ -7,8 +7,8 @@ mod handle;
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
 use crate::db::{
-    ClaimKey, DeadLetterCause, DeadLetterEntry, DeadLetterId, DeadLetterRows, InboxDatabase,
-    StatisticsRows, StoredDeadLetter,
+    ClaimKey, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterId, DeadLetterRows,
+    InboxDatabase, StatisticsRows,
 };
 use bulk::Change;
 pub(super) use change::Force;
@@ -144,7 +144,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::DeadLetterNotFound`], or an error if the query fails.
-    pub async fn get(&self, id: impl Into<DeadLetterId>) -> Result<StoredDeadLetter, AdminError> {
+    pub async fn get(&self, id: impl Into<DeadLetterId>) -> Result<DeadLetterDetails, AdminError> {
         let DeadLetterId(id) = id.into();
         let reading = self.admin.read(|conn, statements| {
             Box::pin(DeadLetterRows::<Db>::new(conn, statements).read(id))

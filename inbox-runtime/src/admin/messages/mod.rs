@@ -1,16 +1,16 @@
-//! The public methods for waiting, blocked and processed messages. Replays are in `replay.rs`.
+//! The public methods for waiting, blocked and processed messages. Reruns are in `rerun.rs`.
 
-mod replay;
+mod rerun;
 
 use super::dead_letters::Force;
 use super::transaction::{BATCH_PAUSE, commit};
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
 use crate::db::{
-    BlockedKey, InboxDatabase, ReassignReport, Reassignment, Scan, StoredEntry, StoredMessage,
+    BlockedKey, InboxDatabase, ProcessedEntry, ReassignReport, Reassignment, Scan, WaitingDetails,
     WaitingEntry, WaitingId,
 };
-pub use replay::ReplayReport;
+pub use rerun::RerunReport;
 
 /// The filter conditions that select waiting messages.
 const WAITING: &[&str] = &[
@@ -24,8 +24,8 @@ const WAITING: &[&str] = &[
     "id",
 ];
 
-/// The filter conditions that select processed or dead stored messages.
-const STORED: &[&str] = &[
+/// The filter conditions that select processed messages.
+const PROCESSED: &[&str] = &[
     "consumer",
     "tenant",
     "message_type",
@@ -40,7 +40,7 @@ const STORED: &[&str] = &[
 /// - A **waiting** message is parked until its next attempt, or stored and not yet started.
 /// - In stored mode, a message **blocks** its ordering key once it is dead-lettered, or while others wait for its
 ///   retries. That message is called the key's *head*.
-/// - In stored mode, a **processed** message is kept for its retention period, so you can [replay](Self::replay) it.
+/// - In stored mode, a **processed** message is kept for its retention period, so you can [rerun](Self::rerun) it.
 ///
 /// A head that is still retried is a waiting message, so [`retry_now`](Self::retry_now) and
 /// [`dead_letter`](Self::dead_letter) apply to it. After a dead one, each of these actions unblocks the key:
@@ -65,7 +65,7 @@ const STORED: &[&str] = &[
 /// use inbox_runtime::admin::Filter;
 ///
 /// for key in admin.messages().blocked(&Filter::new().consumer("billing")).await?.entries {
-///     println!("{} messages wait for {}", key.waiting, key.ordering_key);
+///     println!("{} messages wait for {}", key.blocked_messages, key.ordering_key);
 ///     if !key.is_retrying {
 ///         admin.messages().resume(key.head, "ada").await?;
 ///     }
@@ -78,7 +78,7 @@ pub struct Messages<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Admin<Db> {
-    /// Returns a handle that manages waiting messages, blocked ordering keys and processed stored messages.
+    /// Returns a handle that manages waiting messages, blocked ordering keys and processed messages.
     #[must_use]
     pub fn messages(&self) -> Messages<Db> {
         Messages {
@@ -91,7 +91,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// Lists waiting messages by consumer.
     ///
     /// The heads that [block](Self::blocked) their keys come first. Then a consumer's new messages come before its
-    /// retries and replays, and both are sorted by due time. Messages that are behind another message come last.
+    /// retries, replays and reruns, and both are sorted by due time. Messages behind another message come last.
     ///
     /// The filter supports `consumer`, `tenant`, `message_ids`, `ordering_key`, `waiting_state`, `since`, `until`, `id`
     /// and `limit`.
@@ -112,7 +112,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::NotWaiting`], or an error if the query fails.
-    pub async fn get(&self, id: impl Into<WaitingId>) -> Result<StoredMessage, AdminError> {
+    pub async fn get(&self, id: impl Into<WaitingId>) -> Result<WaitingDetails, AdminError> {
         let WaitingId(id) = id.into();
         let reading = self
             .admin
@@ -432,15 +432,19 @@ impl<Db: InboxDatabase> Messages<Db> {
         }
     }
 
-    /// Lists processed stored messages, newest first.
+    /// Lists the processed messages that stored mode retains, newest first.
     ///
-    /// The filter supports `limit` and the same conditions as [`replay`](Self::replay).
+    /// The filter supports `limit` and the same conditions as [`rerun`](Self::rerun).
     ///
     /// # Errors
     ///
     /// Returns an error if the filter is unsupported or the query fails.
-    pub async fn processed(&self, filter: &Filter) -> Result<Vec<StoredEntry>, AdminError> {
-        check_filter(filter, "listing processed messages", &[STORED, &["limit"]])?;
+    pub async fn processed(&self, filter: &Filter) -> Result<Vec<ProcessedEntry>, AdminError> {
+        check_filter(
+            filter,
+            "listing processed messages",
+            &[PROCESSED, &["limit"]],
+        )?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let scan = Scan::new(filter);
         self.admin
@@ -448,7 +452,7 @@ impl<Db: InboxDatabase> Messages<Db> {
             .await
     }
 
-    /// Counts the messages that a new [`replay`](Self::replay) would queue.
+    /// Counts the messages that a new [`rerun`](Self::rerun) would queue.
     ///
     /// A message that is stored for several consumers counts once for each.
     ///
@@ -456,7 +460,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn count_processed(&self, filter: &Filter) -> Result<u64, AdminError> {
-        check_filter(filter, "counting processed messages", &[STORED])?;
+        check_filter(filter, "counting processed messages", &[PROCESSED])?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let mut scan = Scan::new(filter);
         self.admin

@@ -1,13 +1,13 @@
 //! The audit log: one row for each change made through `Admin`.
 //!
-//! The row of a replay of stored messages also records the replay's position; see `replay.rs`.
+//! The row of a rerun also records the rerun's position; see `rerun.rs`.
 
 use std::time::{Duration, SystemTime};
 
 use crate::db::driver::dialect::{Dialect, as_micros};
 use crate::db::driver::query::{Query, Row, one_row};
 
-/// How long entries are kept. Replays of stored messages are kept until they are deleted by hand.
+/// How long entries are kept. Those of reruns are kept until they are deleted by hand.
 const RETENTION: Duration = Duration::from_hours(90 * 24);
 
 /// An entry of the audit log, which records each change that an operator makes.

@@ -27,7 +27,7 @@ use crate::db::values::tenant::{id_and_tenant, without_tenant};
 /// # use inbox_runtime::admin::{BlockedKey, Page};
 /// # fn example(page: Page<BlockedKey>) {
 /// for key in page.entries {
-///     println!("{} blocks {} messages of {}", key.message_id, key.waiting, key.ordering_key);
+///     println!("{} blocks {} messages of {}", key.message_id, key.blocked_messages, key.ordering_key);
 /// }
 /// # }
 /// ```
@@ -50,13 +50,13 @@ pub struct BlockedKey {
     pub failure: Option<String>,
     /// The head's dead letter, or `None` if the head is retrying, or its dead letter was deleted or closed manually.
     pub dead_letter: Option<DeadLetterEntry>,
-    /// How many messages wait behind the head, counted up to [`MAX_WAITING`](Self::MAX_WAITING).
-    pub waiting: u64,
+    /// How many messages wait behind the head, counted up to [`MAX_COUNT`](Self::MAX_COUNT).
+    pub blocked_messages: u64,
 }
 
 impl BlockedKey {
     /// The number at which counting stops. A `waiting` of this value means at least that many.
-    pub const MAX_WAITING: u64 = 10_000;
+    pub const MAX_COUNT: u64 = 10_000;
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
@@ -93,7 +93,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 is_retrying: row.flag("is_retrying")?,
                 failure: None,
                 dead_letter: self.open_letter(key).await?,
-                waiting: self.count_waiting(&consumer, &ordering_key).await?,
+                blocked_messages: self.count_blocked(&consumer, &ordering_key).await?,
                 consumer,
                 ordering_key: without_tenant(&ordering_key, tenant.as_deref()),
                 tenant,
@@ -136,12 +136,12 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(failures)
     }
 
-    async fn count_waiting(&mut self, consumer: &str, ordering_key: &str) -> sqlx::Result<u64> {
+    async fn count_blocked(&mut self, consumer: &str, ordering_key: &str) -> sqlx::Result<u64> {
         let select = Query::<Db>::new(format!(
             "SELECT count(*) FROM (SELECT 1 FROM {} WHERE consumer_name = $1 AND ordering_key = $2 \
              AND {IS_NOT_OVER} AND status = {Waiting} LIMIT {}) AS behind",
             self.table,
-            BlockedKey::MAX_WAITING
+            BlockedKey::MAX_COUNT
         ));
         select
             .id(consumer)

@@ -2,7 +2,7 @@
 //!
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
-use super::waiting::StoredMessage;
+use super::waiting::WaitingDetails;
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::DeadLetterRows;
@@ -21,7 +21,7 @@ const CANCELED: &str = "an operator dead-lettered the waiting message";
 impl<Db: Storing> StoredRows<'_, Db> {
     /// Dead-letters a message, and advances its ordering key. Returns `false` if the message is no longer waiting, in
     /// which case the transaction must be rolled back.
-    pub(crate) async fn cancel(&mut self, message: &StoredMessage) -> sqlx::Result<bool> {
+    pub(crate) async fn cancel(&mut self, message: &WaitingDetails) -> sqlx::Result<bool> {
         self.dead_letter(message, DeadLetterReason::Canceled, CANCELED)
             .await
     }
@@ -44,7 +44,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     async fn dead_letter(
         &mut self,
-        message: &StoredMessage,
+        message: &WaitingDetails,
         reason: DeadLetterReason,
         why: &str,
     ) -> sqlx::Result<bool> {
@@ -80,7 +80,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     async fn write_letter(
         &mut self,
-        message: &StoredMessage,
+        message: &WaitingDetails,
         reason: DeadLetterReason,
         why: &str,
     ) -> sqlx::Result<()> {

@@ -53,7 +53,7 @@ pub struct MessageRecord {
     pub tenant: Option<String>,
     /// The consumer, or `None` for a published message and for one that was not routed.
     pub consumer: Option<String>,
-    /// The row id that actions on a stored message, a dead letter or an outbox message take.
+    /// The row id that actions on a waiting message, a dead letter or an outbox message take.
     pub id: Option<i64>,
     /// The message type.
     #[serde(rename = "type")]
@@ -88,8 +88,8 @@ pub struct MessageRecord {
 pub enum RecordKind {
     /// The consumer has committed its claim.
     Processed,
-    /// The message was processed in stored mode, and its row is kept for replays.
-    Stored,
+    /// The message was processed in stored mode, and its row is kept for reruns.
+    Retained,
     /// The message is waiting in the database.
     Waiting(WaitingState),
     /// A worker has leased the message.
@@ -452,7 +452,7 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
             "unsent" => RecordKind::Unsent,
             "sent" => RecordKind::Sent,
             name => match MessageStatus::parse(name) {
-                Some(Done) => RecordKind::Stored,
+                Some(Done) => RecordKind::Retained,
                 Some(Processing) => RecordKind::Running,
                 Some(Stopped) => RecordKind::Blocking,
                 _ => RecordKind::Waiting(WaitingState::parse(name)),

@@ -1,4 +1,4 @@
-//! Scans the processed stored messages that match a filter, in bounded batches.
+//! Scans the processed messages that match a filter, in bounded batches.
 
 use std::time::SystemTime;
 
@@ -82,18 +82,18 @@ impl RowKey {
     }
 }
 
-/// A processed stored message, without its payload.
+/// A processed message that stored mode retains, without its payload.
 ///
 /// # Examples
 ///
 /// ```
-/// # fn example(entry: inbox_runtime::admin::StoredEntry) {
+/// # fn example(entry: inbox_runtime::admin::ProcessedEntry) {
 /// println!("{} processed {}", entry.consumer, entry.message_id);
 /// # }
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
-pub struct StoredEntry {
+pub struct ProcessedEntry {
     /// The consumer that processed the message.
     pub consumer: String,
     /// The message id.
@@ -125,7 +125,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         &mut self,
         scan: &Scan<'_>,
         limit: u32,
-    ) -> sqlx::Result<Vec<StoredEntry>> {
+    ) -> sqlx::Result<Vec<ProcessedEntry>> {
         let columns = format!(
             "{KEY}, message_type, {} AS received_micros",
             Db::epoch_microseconds(RECEIVED)
@@ -137,7 +137,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         );
         let read = |row: &Row<Db>| {
             let (message_id, tenant) = id_and_tenant(&row.text("message_id")?);
-            Ok(StoredEntry {
+            Ok(ProcessedEntry {
                 consumer: row.text("consumer_name")?,
                 message_id,
                 tenant,

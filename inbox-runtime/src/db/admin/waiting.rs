@@ -79,13 +79,13 @@ pub(in crate::db) fn waiting_state<Db: Dialect>(tables: &TableNames) -> String {
 /// # Examples
 ///
 /// ```
-/// # fn example(message: inbox_runtime::admin::StoredMessage) {
+/// # fn example(message: inbox_runtime::admin::WaitingDetails) {
 /// println!("{} bytes from {}", message.envelope.payload.len(), message.source);
 /// # }
 /// ```
 #[derive(Debug, Clone, serde::Serialize)]
 #[non_exhaustive]
-pub struct StoredMessage {
+pub struct WaitingDetails {
     /// The message's ids and state.
     #[serde(flatten)]
     pub entry: WaitingEntry,
@@ -109,7 +109,7 @@ pub struct StoredMessage {
 
 impl Subscriptions {
     /// Returns `true` if the process may lease this message.
-    pub(crate) fn matches(&self, message: &StoredMessage) -> bool {
+    pub(crate) fn matches(&self, message: &WaitingDetails) -> bool {
         let source = &message.source;
         let takes = |name: &String| self.types.contains(&(source.clone(), name.clone()));
         let has_handler =
@@ -227,16 +227,19 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Returns the message in a row, if it is waiting.
-    pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
+    pub(crate) async fn read_waiting(&mut self, id: i64) -> sqlx::Result<Option<WaitingDetails>> {
         self.read_if(id, IS_WAITING).await
     }
 
     /// Like [`read_waiting`](Self::read_waiting), also for a leased row, whose state and due time mean nothing.
-    pub(crate) async fn read_unfinished(&mut self, id: i64) -> sqlx::Result<Option<StoredMessage>> {
+    pub(crate) async fn read_unfinished(
+        &mut self,
+        id: i64,
+    ) -> sqlx::Result<Option<WaitingDetails>> {
         self.read_if(id, IS_OPEN).await
     }
 
-    async fn read_if(&mut self, id: i64, condition: &str) -> sqlx::Result<Option<StoredMessage>> {
+    async fn read_if(&mut self, id: i64, condition: &str) -> sqlx::Result<Option<WaitingDetails>> {
         let columns = format!(
             "{}, headers, payload, source, message_type, caused_by",
             RowKind::columns::<Db>()
@@ -256,7 +259,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let received = Received::from_document(&row.text("headers")?, payload.clone())
             .unwrap_or_else(|_| Received::new(Envelope::new(payload)));
         let (entry, kind) = (entry(&row)?, RowKind::read(&row)?);
-        Ok(Some(StoredMessage {
+        Ok(Some(WaitingDetails {
             steps: self.steps(&entry.consumer, &kind).await?,
             entry,
             source: row.text("source")?,

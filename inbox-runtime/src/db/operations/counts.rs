@@ -34,8 +34,7 @@ const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[non_exhaustive]
 pub struct Unfinished {
     /// Open dead letters.
@@ -46,6 +45,31 @@ pub struct Unfinished {
     pub blocked_keys: u64,
     /// Unsent outbox messages.
     pub outbox: OutboxSize,
+}
+
+/// The form of [`Unfinished`] in a report. Other versions read it, so it does not follow the CLI's JSON.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Unfinished", default = "Unfinished::default")]
+struct ReportedUnfinished {
+    dead_letters: u64,
+    waiting: u64,
+    blocked_keys: u64,
+    #[serde(with = "ReportedOutboxSize")]
+    outbox: OutboxSize,
+}
+
+/// The form of [`OutboxSize`] in a report, where each count has the name of its rows' status.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "OutboxSize")]
+struct ReportedOutboxSize {
+    pending: u64,
+    scheduled: u64,
+    #[serde(rename = "waiting")]
+    deferred: u64,
+    dead: u64,
+    resending: u64,
+    #[serde(with = "crate::serde_time")]
+    lag: Duration,
 }
 
 /// One consumer's share of the first [`MAX_COUNT`] rows in some state.
@@ -79,6 +103,7 @@ pub(crate) struct RowCounts {
     pub(crate) counted_at: SystemTime,
     /// The age at which newer counts are overdue, so that readers count for themselves.
     pub(crate) lifetime: Duration,
+    #[serde(with = "ReportedUnfinished")]
     pub(crate) unfinished: Unfinished,
     /// One for each recorded consumer that may have any such messages.
     pub(crate) backlogs: IndexMap<String, StoredBacklog>,

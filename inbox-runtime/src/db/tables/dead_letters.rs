@@ -14,8 +14,8 @@ use crate::db::driver::query::{Query, Row, all_rows};
 use crate::db::driver::time::microseconds;
 use crate::db::values::content::Content;
 use crate::db::values::dead_letter::{
-    DeadLetter, DeadLetterCause, DeadLetterEntry, DeadLetterReason, ExistingEntry,
-    StoredDeadLetter, cause,
+    DeadLetter, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterReason,
+    ExistingEntry, cause,
 };
 use crate::db::values::failure_text::storable_id;
 use crate::db::values::letter_status::{
@@ -286,7 +286,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     }
 
     /// Returns an entry with its message, unless it was discarded.
-    pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<StoredDeadLetter>> {
+    pub(crate) async fn read(self, id: i64) -> sqlx::Result<Option<DeadLetterDetails>> {
         let (columns, table) = (columns::<Db>(), self.table);
         let select = format!(
             "SELECT {columns}, headers, payload, caused_by FROM {table} WHERE id = $1 AND discarded_at IS NULL"
@@ -295,7 +295,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(None);
         };
-        Ok(Some(StoredDeadLetter {
+        Ok(Some(DeadLetterDetails {
             entry: entry(&row)?,
             document: row.text("headers")?,
             caused_by: row.optional_text("caused_by")?,

@@ -3,7 +3,7 @@
 //! An erased message has `erased_at`. An erased step result or response is empty, which no real one is, so the claims
 //! need no column for the mark.
 //!
-//! A replay checks for the mark under the row's lock, or it could queue a message that was just emptied.
+//! A replay or rerun checks for the mark under the row's lock, or it could queue a message that was just emptied.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +51,7 @@ impl ErasableRow {
 }
 
 impl Erasable {
-    /// Returns the tables in the order of erasure, which starts with those that a message can be replayed from.
+    /// Returns the tables in the order of erasure, which starts with those that a message can run again from.
     pub(crate) fn all<Db: Dialect>() -> Vec<Self> {
         let mut all = vec![
             Self::DeadLetters,

@@ -114,8 +114,8 @@ impl Filter {
 
     /// Lets a bulk action affect every consumer, including those of other services that share the tables.
     ///
-    /// Replaying, retrying, discarding, erasing and purging need either this or [`consumer`](Self::consumer). It is not
-    /// a condition, so every method accepts it, and a `consumer` still applies.
+    /// Replaying, rerunning, retrying, discarding, erasing and purging need this or [`consumer`](Self::consumer). It is
+    /// not a condition, so every method accepts it, and a `consumer` still applies.
     ///
     /// # Examples
     ///
@@ -285,7 +285,7 @@ impl Filter {
         self
     }
 
-    /// Selects the stored messages that were received, or the dead letters that last failed, at or after `time`.
+    /// Selects the messages that were received, or the dead letters that last failed, at or after `time`.
     ///
     /// Outbox messages are selected by when they were sent or, if unsent, written. Times use the database's clock.
     ///
@@ -303,7 +303,7 @@ impl Filter {
         self
     }
 
-    /// Selects the stored messages that were received, or the dead letters that last failed, before `time`.
+    /// Selects the messages that were received, or the dead letters that last failed, before `time`.
     ///
     /// Outbox messages are selected by when they were sent or, if unsent, written. Times use the database's clock.
     ///
@@ -551,7 +551,7 @@ impl Filter {
             time.map(|time| u64::try_from(microseconds(time)).unwrap_or(u64::MAX))
         };
         let message_ids = message_ids.as_ref().map(|ids| Vec::from_iter(ids.keys()));
-        // In alphabetical order, so that `replay_key` does not depend on whether serde_json sorts keys.
+        // In alphabetical order, so that `rerun_key` does not depend on whether serde_json sorts keys.
         let all = [
             ("after", serde_json::json!(after)),
             ("as_of", time(as_of).into()),
@@ -581,8 +581,8 @@ impl Filter {
         all.into_iter().filter(|(_, value)| !value.is_null())
     }
 
-    /// Returns the conditions that identify a replay, as JSON. Equal filters give the same text.
-    pub(crate) fn replay_key(&self) -> String {
+    /// Returns the conditions that identify a rerun, as JSON. Equal filters give the same text.
+    pub(crate) fn rerun_key(&self) -> String {
         let conditions = self.conditions().filter(|(name, _)| *name != "as_of");
         conditions.collect::<serde_json::Value>().to_string()
     }

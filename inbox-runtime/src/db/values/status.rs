@@ -24,7 +24,7 @@ pub(crate) enum MessageStatus {
     Processing,
     /// It is a dead letter, and blocks its ordering key.
     Stopped,
-    /// Another row is the head of its ordering key.
+    /// Another row is the head of its ordering key. Operators see it as queued or blocked.
     Waiting,
 }
 
@@ -90,6 +90,7 @@ pub(in crate::db) enum OutboxStatus {
     Resending,
     Scheduled,
     Sent,
+    /// Operators see it as deferred.
     Waiting,
 }
 

@@ -176,7 +176,7 @@ pub(crate) fn record_counts(unfinished: &Unfinished, age: Duration) {
     for (state, messages) in [
         ("pending", outbox.pending),
         ("scheduled", outbox.scheduled),
-        ("waiting", outbox.waiting),
+        ("deferred", outbox.deferred),
         ("dead", outbox.dead),
         ("resending", outbox.resending),
     ] {

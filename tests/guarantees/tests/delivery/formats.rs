@@ -158,11 +158,11 @@ on_each_database!(
             with.build().await.unwrap(),
             Filter::new().consumer("billing"),
         );
-        let request = inbox_runtime::admin::ReplayRequest::new("again", "ada", "a test");
+        let request = inbox_runtime::admin::RerunRequest::new("again", "ada", "a test");
         let admin = with.admin();
         admin
             .messages()
-            .replay(&filter, request, |_| {})
+            .rerun(&filter, request, |_| {})
             .await
             .unwrap();
 

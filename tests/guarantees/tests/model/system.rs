@@ -12,7 +12,7 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, unique, workers};
 use inbox_runtime::__internal::{HandlerSpec, Isolation, Mode};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, AdminError, Filter, ReplayOutcome, ReplayRequest};
+use inbox_runtime::admin::{Admin, AdminError, Filter, ReplayOutcome, RerunRequest};
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::monitor::AlertKind;
@@ -367,9 +367,9 @@ impl<Db: TestDatabase> System<Db> {
             }
             Rerun(_) => {
                 let ticket = unique("ticket");
-                let request = ReplayRequest::new(&ticket, "ada", "the VAT was wrong");
+                let request = RerunRequest::new(&ticket, "ada", "the VAT was wrong");
                 let filter = filter.consumer(consumer);
-                return Ok(messages.replay(&filter, request, drop).await?.queued > 0);
+                return Ok(messages.rerun(&filter, request, drop).await?.queued > 0);
             }
             Replay(_) => {
                 return Ok(letters.replay(id_in("dead_letters").await, "ada").await?

@@ -101,7 +101,7 @@ on_each_database!(
         let keys = messages.blocked(&Filter::new()).await.unwrap().entries;
         let found = keys
             .iter()
-            .map(|it| (&*it.ordering_key, it.is_retrying, it.waiting));
+            .map(|it| (&*it.ordering_key, it.is_retrying, it.blocked_messages));
         let expected = [
             ("retrying", true, 2),
             ("running-again", true, 1),

@@ -1,4 +1,4 @@
-//! Operating on stored messages: resume, skip, replay and retention.
+//! Operating on stored messages: resume, skip, rerun and retention.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,7 +8,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment,
     eventually, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Admin, AdminError, BlockedKey, Filter, ReplayOutcome, ReplayRequest};
+use inbox_runtime::admin::{Admin, AdminError, BlockedKey, Filter, ReplayOutcome, RerunRequest};
 use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::schema::Tables;
@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 
 const DAY: i64 = 24 * 60 * 60;
 const FAIL: [Step; 1] = [Step::Fail("the account is closed")];
-const REQUEST: ReplayRequest<'_> = ReplayRequest::new("fix-1", "ada", "the VAT was wrong");
+const REQUEST: RerunRequest<'_> = RerunRequest::new("fix-1", "ada", "the VAT was wrong");
 
 async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db>) {
     let sandbox = Db::fresh(8).await;
@@ -127,7 +127,7 @@ on_each_database_tiered!(
                 (
                     &*stopped.ordering_key,
                     &*stopped.message_id,
-                    stopped.waiting
+                    stopped.blocked_messages
                 ),
                 ("acc-1", "b", 2)
             );
@@ -214,7 +214,7 @@ on_each_database_tiered!(
         assert_eq!(ledger(&sandbox).await, "a b c d e");
         admin
             .messages()
-            .replay(
+            .rerun(
                 &Filter::new()
                     .all_consumers()
                     .message_type("Terse")
@@ -305,7 +305,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_replay_runs_in_order_and_once_under_its_id() {
+    async fn a_rerun_runs_in_order_and_once_under_its_id() {
         let (sandbox, admin) = opened::<Db>().await;
         let stage = received(
             &sandbox,
@@ -320,11 +320,11 @@ on_each_database_tiered!(
         assert_eq!(admin.messages().count_processed(&filter).await.unwrap(), 3);
 
         let messages = admin.messages();
-        let at_once = join_all([(); 3].map(|()| messages.replay(&filter, REQUEST, |_| {}))).await;
+        let at_once = join_all([(); 3].map(|()| messages.rerun(&filter, REQUEST, |_| {}))).await;
         assert_eq!(
             at_once
                 .into_iter()
-                .map(|replayed| replayed.unwrap().queued)
+                .map(|report| report.unwrap().queued)
                 .sum::<u64>(),
             3
         );
@@ -342,16 +342,16 @@ on_each_database_tiered!(
 
         let again = admin
             .messages()
-            .replay(
+            .rerun(
                 &filter,
-                ReplayRequest::new(REQUEST.id, "bob", REQUEST.reason),
+                RerunRequest::new(REQUEST.id, "bob", REQUEST.reason),
                 |_| {},
             )
             .await
             .unwrap();
         assert_eq!(
             again.to_string(),
-            "replay \"fix-1\" queued 0 messages (earlier calls queued 3)"
+            "rerun \"fix-1\" queued 0 messages (earlier calls queued 3)"
         );
         assert_eq!(
             (&*again.record.by, &*again.record.reason),
@@ -369,10 +369,10 @@ on_each_database_tiered!(
         assert!(log.iter().any(|entry| entry.by == "bob"), "{log:?}");
         let other = admin
             .messages()
-            .replay(&Filter::new().all_consumers(), REQUEST, |_| {})
+            .rerun(&Filter::new().all_consumers(), REQUEST, |_| {})
             .await;
         assert!(
-            matches!(other, Err(AdminError::ReplayIdUsed { .. })),
+            matches!(other, Err(AdminError::RerunIdUsed { .. })),
             "{other:?}"
         );
         stage.deliver("c").await;
@@ -381,7 +381,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_interrupted_replay_resumes_where_it_stopped() {
+    async fn an_interrupted_rerun_resumes_where_it_stopped() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, (0..1200).map(|n| n.to_string())).await;
         set(&sandbox, "700", "status = 'pending', done_at = NULL").await;
@@ -393,7 +393,7 @@ on_each_database_tiered!(
         tokio::select! {
             biased;
             () = interrupt.notified() => {}
-            ended = messages.replay(&all, REQUEST, |_| interrupt.notify_one()) => panic!("{ended:?}"),
+            ended = messages.rerun(&all, REQUEST, |_| interrupt.notify_one()) => panic!("{ended:?}"),
         }
         assert_eq!(ids_where(&sandbox, "rerun IS NOT NULL").await.len(), 500);
         // Simulates workers with a slow clock that finish the queued messages. They also finish 700, which was pending.
@@ -416,7 +416,7 @@ on_each_database_tiered!(
         let mut seen = Vec::new();
         let rest = admin
             .messages()
-            .replay(&all, REQUEST, |progress| seen.push(progress.to_string()))
+            .rerun(&all, REQUEST, |progress| seen.push(progress.to_string()))
             .await
             .unwrap();
         assert_eq!(seen, ["1000 of 1199", "1199 of 1199"]);
@@ -433,7 +433,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_is_purged_under_a_replay_keeps_its_claim() {
+    async fn a_message_that_is_purged_under_a_rerun_keeps_its_claim() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["purged", "kept"]).await;
         let mut purge = sandbox.pool.begin().await.unwrap();
@@ -441,15 +441,15 @@ on_each_database_tiered!(
             .execute(&mut *purge)
             .await
             .unwrap();
-        let replay = tokio::spawn(async move {
+        let rerun = tokio::spawn(async move {
             admin
                 .messages()
-                .replay(&Filter::new().all_consumers(), REQUEST, |_| {})
+                .rerun(&Filter::new().all_consumers(), REQUEST, |_| {})
                 .await
         });
         Db::until_one_waits(&sandbox.pool).await;
         purge.commit().await.unwrap();
-        assert_eq!(replay.await.unwrap().unwrap().queued, 1);
+        assert_eq!(rerun.await.unwrap().unwrap().queued, 1);
         assert_eq!(
             (sandbox.claims("purged").await, sandbox.claims("kept").await),
             (1, 1)
@@ -496,7 +496,7 @@ on_each_database_tiered!(
             (
                 "source",
                 messages
-                    .replay(&new().source("shop"), REQUEST, |_| {})
+                    .rerun(&new().source("shop"), REQUEST, |_| {})
                     .await
                     .unwrap_err(),
             ),
@@ -532,12 +532,12 @@ on_each_database_tiered!(
     }
 
     #[tokio::test]
-    async fn audit_entries_expire_but_a_replay_id_stays_used() {
+    async fn audit_entries_expire_but_a_rerun_id_stays_used() {
         let (sandbox, admin) = opened::<Db>().await;
         done(&sandbox, ["a"]).await;
         admin
             .messages()
-            .replay(&Filter::new().all_consumers(), REQUEST, |_| {})
+            .rerun(&Filter::new().all_consumers(), REQUEST, |_| {})
             .await
             .unwrap();
         admin.outbox().retry_all("bob").await.unwrap();
@@ -614,7 +614,7 @@ on_each_database_tiered!(
 );
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_works_behind_a_transaction_pooler() {
+async fn a_rerun_works_behind_a_transaction_pooler() {
     let sandbox = Postgres::fresh(2).await;
     done(&sandbox, ["a", "b"]).await;
     let pooler: PgConnectOptions = environment("PGBOUNCER_URL").parse().unwrap();
@@ -630,7 +630,7 @@ async fn a_replay_works_behind_a_transaction_pooler() {
     admin
         .unwrap()
         .messages()
-        .replay(&all, REQUEST, |_| {})
+        .rerun(&all, REQUEST, |_| {})
         .await
         .unwrap();
     let running = Running::start(inbox);

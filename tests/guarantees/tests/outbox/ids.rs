@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
 };
-use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, RerunRequest};
 use inbox_runtime::extract::{Attempt, IdempotencyKey};
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{
@@ -118,7 +118,7 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn each_replay_of_a_stored_message_gives_new_ids() {
+    async fn each_rerun_of_a_processed_message_gives_new_ids() {
         let (producer, broken) = (Producer::<Db>::new().await, Broken::default());
         let inbox = producer
             .inbox()
@@ -129,10 +129,10 @@ on_each_database!(
         assert_eq!(sent(&producer).await, (1, 1));
 
         let (admin, all) = (admin(&producer).await, Filter::new().consumer("billing"));
-        let request = |id| ReplayRequest::new(id, "ada", "the VAT was wrong");
+        let request = |id| RerunRequest::new(id, "ada", "the VAT was wrong");
         admin
             .messages()
-            .replay(&all, request("first"), |_| {})
+            .rerun(&all, request("first"), |_| {})
             .await
             .unwrap();
         assert_eq!(sent(&producer).await, (2, 2));
@@ -140,7 +140,7 @@ on_each_database!(
         broken.0.store(true, SeqCst);
         admin
             .messages()
-            .replay(&all, request("ada's second"), |_| {})
+            .rerun(&all, request("ada's second"), |_| {})
             .await
             .unwrap();
         assert_eq!(sent(&producer).await, (2, 2));

@@ -62,7 +62,7 @@ on_each_database_tiered!(
                 let waiting = producer
                     .outbox()
                     .await
-                    .list(OutboxState::Waiting, &Filter::new().limit(1))
+                    .list(OutboxState::Deferred, &Filter::new().limit(1))
                     .await
                     .unwrap()
                     .entries;
@@ -333,7 +333,7 @@ on_each_database_tiered!(
         let status = monitor.relay().unwrap();
         let size = status.outbox;
         assert_eq!(
-            [size.pending, size.scheduled, size.waiting, size.dead],
+            [size.pending, size.scheduled, size.deferred, size.dead],
             [0, 1, 2, 0]
         );
         assert!((590..1200).contains(&size.lag.as_secs()), "{size:?}");

@@ -7,7 +7,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, all_acked, bill, eventually,
     on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::admin::{Filter, RerunRequest};
 use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::extract::{Attempt, IdempotencyKey};
 use inbox_runtime::handler::HandlerFn;
@@ -325,7 +325,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn step_results_are_kept_while_their_message_can_be_replayed() {
+    async fn step_results_are_kept_while_their_message_can_run_again() {
         let (producer, card) = with_card::<Db>().await;
         producer
             .sandbox
@@ -368,10 +368,10 @@ on_each_database_tiered!(
             .await
             .unwrap();
 
-        let request = ReplayRequest::new("ticket-7", "ada", "the VAT was wrong");
+        let request = RerunRequest::new("ticket-7", "ada", "the VAT was wrong");
         admin
             .messages()
-            .replay(&Filter::new().all_consumers(), request, |_| {})
+            .rerun(&Filter::new().all_consumers(), request, |_| {})
             .await
             .unwrap();
         producer.sandbox.until_count(2, "ledger").await;

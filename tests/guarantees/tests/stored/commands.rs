@@ -2,7 +2,7 @@
 
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, on_each_database};
 use inbox_runtime::__internal::Mode;
-use inbox_runtime::admin::{AdminError, Filter, ReplayRequest};
+use inbox_runtime::admin::{AdminError, Filter, RerunRequest};
 
 use crate::fleet::{AUDIT, Fleet, STORED};
 
@@ -24,12 +24,9 @@ on_each_database!(
             admin.messages(),
             Filter::new().message_ids(["a-1"]),
         );
-        let request = |id| ReplayRequest::new(id, "ada", "the VAT was wrong");
+        let request = |id| RerunRequest::new(id, "ada", "the VAT was wrong");
         for error in [
-            messages
-                .replay(&unscoped, request("none"), drop)
-                .await
-                .err(),
+            messages.rerun(&unscoped, request("none"), drop).await.err(),
             messages.retry_now(&unscoped, "ada", drop).await.err(),
             letters.replay_all(&unscoped, "ada", drop).await.err(),
             letters.discard_all(&unscoped, "ada", drop).await.err(),
@@ -44,7 +41,7 @@ on_each_database!(
             ("one", &billing, (2, 1)),
             ("all", &unscoped.all_consumers(), (3, 2)),
         ] {
-            messages.replay(filter, request(id), drop).await.unwrap();
+            messages.rerun(filter, request(id), drop).await.unwrap();
             fleet.until_rows(2, "status = 'done'").await;
             assert_eq!(
                 (

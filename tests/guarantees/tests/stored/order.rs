@@ -4,7 +4,7 @@ use inbox_guarantees::{
     BuilderExt as _, TestDatabase as _, on_each_database_tiered, on_each_server_tiered,
 };
 use inbox_runtime::__internal::{BatchLimits, Mode};
-use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::admin::{Filter, RerunRequest};
 use inbox_runtime::outbox::AfterDeadLetter;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{Envelope, HandlerError, Place};
@@ -26,10 +26,10 @@ on_each_database_tiered!(
         fleet.store(ORDERED, &["b-2"]).await;
 
         let admin = fleet.sandbox.admin().await;
-        let request = ReplayRequest::new("fix", "ada", "a bug");
+        let request = RerunRequest::new("fix", "ada", "a bug");
         admin
             .messages()
-            .replay(&Filter::new().all_consumers(), request, |_| {})
+            .rerun(&Filter::new().all_consumers(), request, |_| {})
             .await
             .unwrap();
         let head = admin

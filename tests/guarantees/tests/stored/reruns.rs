@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
 };
-use inbox_runtime::admin::{Admin, Filter, RecordKind, ReplayOutcome, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, RecordKind, ReplayOutcome, RerunRequest};
 use inbox_runtime::handler::FailedMessage;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::FailPoint;
@@ -24,10 +24,10 @@ async fn opened<Db: TestDatabase>() -> (Fleet<Db>, Admin<Db>) {
 }
 
 async fn rerun<Db: TestDatabase>(admin: &Admin<Db>, id: &str) -> u64 {
-    let request = ReplayRequest::new(id, "ada", "the VAT was wrong");
+    let request = RerunRequest::new(id, "ada", "the VAT was wrong");
     let (messages, billing) = (admin.messages(), Filter::new().consumer("billing"));
     messages
-        .replay(&billing, request, drop)
+        .rerun(&billing, request, drop)
         .await
         .unwrap()
         .queued

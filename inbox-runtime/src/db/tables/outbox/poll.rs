@@ -47,20 +47,20 @@ pub(crate) struct OutboxPoll {
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 #[non_exhaustive]
 pub struct OutboxSize {
     /// Messages that no relay has tried to send yet.
     pub pending: u64,
     /// Messages that were published with a delay.
     pub scheduled: u64,
-    /// Messages that are waiting for a retry, or for an earlier message with the same ordering key.
-    pub waiting: u64,
+    /// Messages that are held back until a retry, or behind an earlier message with the same ordering key.
+    pub deferred: u64,
     /// Messages that failed permanently.
     pub dead: u64,
     /// Messages that a [resend](crate::admin::Outbox::resend) has yet to send.
     pub resending: u64,
-    /// The age of the oldest pending, waiting or overdue message or failing resend, or zero if there is none.
+    /// The age of the oldest pending, deferred or overdue message or failing resend, or zero if there is none.
     #[serde(with = "crate::serde_time")]
     pub lag: Duration,
 }
@@ -135,7 +135,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(OutboxSize {
             pending: row.integer("pending_rows")?,
             scheduled: row.integer("scheduled_rows")?,
-            waiting: row.integer("waiting_rows")?,
+            deferred: row.integer("waiting_rows")?,
             dead: row.integer("dead_rows")?,
             resending: row.integer("resending_rows")?,
             lag: lag.unwrap_or_default(),

@@ -19,7 +19,7 @@ pub(in crate::db) const RELAY_LOCK: &str = "relay";
 /// # use inbox_runtime::admin::{Filter, OutboxState};
 /// # use inbox_runtime::admin::{Admin, AdminError};
 /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
-/// let waiting = admin.outbox().list(OutboxState::Waiting, &Filter::new()).await?;
+/// let deferred = admin.outbox().list(OutboxState::Deferred, &Filter::new()).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -30,8 +30,8 @@ pub enum OutboxState {
     Pending,
     /// The message was published with a delay.
     Scheduled,
-    /// The message is waiting for a retry, or for an earlier message with the same ordering key.
-    Waiting,
+    /// The message is held back until a retry, or behind an earlier message with the same ordering key.
+    Deferred,
     /// The message failed permanently, and stays until an operator retries or discards it.
     Dead,
     /// The message was sent before, and an operator has asked to [resend](crate::admin::Outbox::resend) it.
@@ -43,7 +43,7 @@ impl OutboxState {
         match self {
             Self::Pending => OutboxStatus::Pending,
             Self::Scheduled => OutboxStatus::Scheduled,
-            Self::Waiting => OutboxStatus::Waiting,
+            Self::Deferred => OutboxStatus::Waiting,
             Self::Dead => OutboxStatus::Dead,
             Self::Resending => OutboxStatus::Resending,
         }

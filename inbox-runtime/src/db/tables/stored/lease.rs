@@ -56,7 +56,7 @@ pub(crate) struct LeaseTerms<'a> {
     /// The lease holder's name, for display only.
     pub(crate) worker: &'a str,
     pub(crate) duration: Duration,
-    /// Whether to lease retries and replays, or new messages.
+    /// Whether to lease retries, replays and reruns, or new messages.
     pub(crate) is_retry: bool,
     pub(crate) limit: usize,
     /// Where the scan for due rows starts. SQLite ignores it, because it keeps no old index entries.

@@ -94,8 +94,8 @@ impl DeadLetterEntry {
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::admin::{InvalidDocument, StoredDeadLetter};
-/// # fn example(letter: StoredDeadLetter) -> Result<(), InvalidDocument> {
+/// # use inbox_runtime::admin::{InvalidDocument, DeadLetterDetails};
+/// # fn example(letter: DeadLetterDetails) -> Result<(), InvalidDocument> {
 /// let envelope = letter.envelope()?;
 /// println!("{} bytes failed with: {}", envelope.payload.len(), letter.entry.failure);
 /// # Ok(())
@@ -103,31 +103,31 @@ impl DeadLetterEntry {
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct StoredDeadLetter {
+pub struct DeadLetterDetails {
     /// The dead letter's metadata.
     pub entry: DeadLetterEntry,
     /// The payload, byte for byte.
     pub payload: Bytes,
-    /// The headers and properties as they are stored. Use [`envelope`](Self::envelope) to read them.
+    /// The headers and properties as they were saved. Use [`envelope`](Self::envelope) to read them.
     pub document: String,
-    /// For a local message, the stored id of the message whose handler published it.
+    /// For a local message, the encoded id of the message whose handler published it.
     pub caused_by: Option<String>,
 }
 
-impl StoredDeadLetter {
+impl DeadLetterDetails {
     /// Returns the message as it was delivered.
     ///
     /// # Errors
     ///
-    /// Returns an error if the stored headers cannot be parsed, because something other than this library changed them.
+    /// Returns an error if the saved headers cannot be parsed, because something other than this library changed them.
     pub fn envelope(&self) -> Result<Envelope, InvalidDocument> {
         Envelope::from_document(&self.document, self.payload.clone())
     }
 }
 
-impl fmt::Debug for StoredDeadLetter {
+impl fmt::Debug for DeadLetterDetails {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoredDeadLetter")
+        f.debug_struct("DeadLetterDetails")
             .field("entry", &self.entry)
             .finish_non_exhaustive()
     }

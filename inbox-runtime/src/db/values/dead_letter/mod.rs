@@ -7,6 +7,6 @@ mod reason;
 
 pub use cause::DeadLetterCause;
 pub(crate) use cause::INVENTORY;
-pub use entry::{DeadLetterEntry, StoredDeadLetter};
+pub use entry::{DeadLetterDetails, DeadLetterEntry};
 pub use letter::{DeadLetter, ExistingEntry};
 pub use reason::{DeadLetterReason, UnknownReason};

@@ -75,7 +75,7 @@ impl DeadLetterReason {
         Self::Canceled,
     ];
 
-    /// Returns the string that is stored in the `reason` column.
+    /// Returns the string that is saved in the `reason` column.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

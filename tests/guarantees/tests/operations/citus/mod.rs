@@ -12,7 +12,7 @@ use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _,
     environment, eventually, from_orders, order,
 };
-use inbox_runtime::admin::{Admin, Filter, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, RerunRequest};
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::extract::Tenant;
 use inbox_runtime::middleware::{Handled, HandlerCall};
@@ -422,9 +422,9 @@ async fn claims_survive_their_distribution_until_they_expire() {
     cluster.deliver(&[("b", "m-1")]).await;
     assert_eq!(cluster.sandbox.count("bookings").await, 4);
 
-    let request = ReplayRequest::new("fix-1", "ada", "the VAT was wrong");
+    let request = RerunRequest::new("fix-1", "ada", "the VAT was wrong");
     let (messages, archive) = (admin.messages(), Filter::new().consumer("archive"));
-    messages.replay(&archive, request, drop).await.unwrap();
+    messages.rerun(&archive, request, drop).await.unwrap();
     cluster.deliver(&[("b", "m-1")]).await;
     assert_eq!(cluster.sandbox.count("bookings").await, 5);
 }

@@ -10,7 +10,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, environment, eventually,
     from_orders,
 };
-use inbox_runtime::admin::{Filter, Partition, ReplayRequest};
+use inbox_runtime::admin::{Filter, Partition, RerunRequest};
 use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::config::{Partitions, PurgePolicy};
 use inbox_runtime::extract::Attempt;
@@ -193,11 +193,11 @@ async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
     let timeline = Timeline::daily().await;
     let _running = timeline.inbox().register(stored::handler()).start().await;
     timeline.deliver([timeline.old("m-1")]).await;
-    let request = ReplayRequest::new("ticket-7", "ada", "the VAT was wrong");
+    let request = RerunRequest::new("ticket-7", "ada", "the VAT was wrong");
     timeline
         .admin
         .messages()
-        .replay(&Filter::new().all_consumers(), request, drop)
+        .rerun(&Filter::new().all_consumers(), request, drop)
         .await
         .unwrap();
     timeline.until_idle().await;

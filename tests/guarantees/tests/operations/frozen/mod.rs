@@ -156,7 +156,7 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
     for (state, count) in [
         (OutboxState::Pending, 3),
         (OutboxState::Scheduled, 1),
-        (OutboxState::Waiting, 2),
+        (OutboxState::Deferred, 2),
         (OutboxState::Dead, 1),
         (OutboxState::Resending, 1),
     ] {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_guarantees::{BuilderExt as _, Running, Sandbox, from_orders, order};
 use inbox_runtime::adapter::{Assignment, Capabilities, Gap, Source, SourceError};
-use inbox_runtime::admin::{Filter, ReplayRequest};
+use inbox_runtime::admin::{Filter, RerunRequest};
 use inbox_runtime::brokers::memory::MemorySource;
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{Inbox, Outcome, Place, SourceConfig};
@@ -110,9 +110,9 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     let (letters, stored) = (admin.dead_letters(), admin.messages());
     let discarded = with_id("rejected-and-discarded");
     letters.discard_all(&discarded, "ada", drop).await.unwrap();
-    let rerun = ReplayRequest::new("ticket-7", "ada", "a wrong rate");
+    let rerun = RerunRequest::new("ticket-7", "ada", "a wrong rate");
     let booked = Filter::new().consumer("books").message_ids(["booked-1"]);
-    stored.replay(&booked, rerun, drop).await.unwrap();
+    stored.rerun(&booked, rerun, drop).await.unwrap();
     admin.pause("books", "ada").await.unwrap();
     let of_acme = Filter::new().tenant("acme");
     admin.outbox().resend(&of_acme, "ada", drop).await.unwrap();

@@ -1,7 +1,7 @@
 //! An operator's batches stay within their time limit, however long a round trip takes.
 
 use inbox_guarantees::BuilderExt as _;
-use inbox_runtime::admin::{Admin, Filter, Reassignment, ReplayRequest};
+use inbox_runtime::admin::{Admin, Filter, Reassignment, RerunRequest};
 use inbox_runtime::schema::Tables;
 use sqlx::Postgres;
 
@@ -49,10 +49,10 @@ async fn a_rerun_takes_no_round_trip_for_each_key() {
 
     let (trips, pool, _tap) = tapped(&fleet).await;
     let admin = Admin::open(pool, &Tables::default()).await.unwrap();
-    let request = ReplayRequest::new("vat", "ada", "the VAT was wrong");
+    let request = RerunRequest::new("vat", "ada", "the VAT was wrong");
     admin
         .messages()
-        .replay(&Filter::new().consumer("billing"), request, drop)
+        .rerun(&Filter::new().consumer("billing"), request, drop)
         .await
         .unwrap();
     assert!(trips.seen().len() < ids.len(), "{}", trips.seen().len());

@@ -1,0 +1,50 @@
+//! Turns a replayed dead letter into a rerun, and restores a stored message whose rerun was discarded.
+
+use inbox_core::__internal::PayloadHash;
+
+use crate::db::driver::dialect::Dialect;
+use crate::db::driver::query::Query;
+use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
+use crate::db::tables::stored::rows::StoredRows;
+use crate::db::values::status::MessageStatus::Done;
+
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Gives a dead letter and the row that it has just queued the name of their rerun.
+    pub(crate) async fn set_rerun(
+        &mut self,
+        letter: i64,
+        key: ClaimKey<'_>,
+        name: &str,
+    ) -> sqlx::Result<()> {
+        let letters = &Db::table_names(self.statements).dead_letters;
+        let of_letter = format!("UPDATE {letters} SET rerun = $1 WHERE id = {letter}");
+        let of_row = format!("UPDATE {} SET rerun = $3 WHERE {BY_KEY}", self.table);
+        for update in [Query::<Db>::new(of_letter), key.query(of_row)] {
+            update.text(name).uncached().execute(self.conn).await?;
+        }
+        Ok(())
+    }
+
+    /// Marks a locked, dead row as done if it holds a stored message that was processed. Returns whether it does.
+    pub(super) async fn restore_done(&mut self, id: i64, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        let select = Query::<Db>::new(format!(
+            "SELECT payload FROM {} WHERE id = $1 AND rerun IS NOT NULL AND is_stored = 1",
+            self.table
+        ));
+        let Some(row) = select.integer(id).optional(self.conn).await? else {
+            return Ok(false);
+        };
+        // The forced replay of a collision has put a payload into the row that was never processed.
+        let hash = PayloadHash::of(&row.bytes(0)?);
+        let tables = Db::table_names(self.statements);
+        if let Some(claim) = claim::select::<Db>(self.conn, tables, key, "payload_hash").await?
+            && hash.differs_from(claim.optional_bytes(0)?.as_deref())
+        {
+            return Ok(false);
+        }
+        let done = format!("status = {Done}, done_at = {}", Db::CURRENT_TIME);
+        self.update(&done, &format!("id = {id}"))
+            .await
+            .and(Ok(true))
+    }
+}
