@@ -222,6 +222,15 @@ on_each_database_tiered!(
             let question = inbox(url, &format!("{unscoped} {flag}"), 1).await;
             assert!(question.contains(named), "{question}");
         }
+        let taken = incident
+            .sandbox
+            .texts("SELECT audit_id FROM inbox_audit")
+            .await
+            .remove(0);
+        let rerun =
+            format!("processed rerun --consumer invoices --rerun-id {taken} --reason vat --yes");
+        let error = inbox(url, &rerun, 2).await;
+        assert!(error.contains("is taken by another action"), "{error}");
         for changed in [1, 0] {
             let rerun = "processed rerun --consumer invoices --message-id ok-2 --since 2020-01-01T00:00Z --rerun-id t-7 --reason vat --yes";
             assert_eq!(asked(url, rerun, 0).await["changed"], changed);

@@ -179,6 +179,11 @@ impl<Db: InboxDatabase> Messages<Db> {
     ) -> Result<Option<RerunReport>, AdminError> {
         self.admin.begin(session).await?;
         let record = session.messages().lock_rerun(request, filter).await?;
+        let record = record.ok_or_else(|| AdminError::InvalidText {
+            what: "rerun id",
+            text: request.id.to_owned(),
+            problem: "it is taken by another action in the audit log; choose a new id".to_owned(),
+        })?;
         check_same_filter(&record, filter)?;
         let is_overtaken = record.messages != seen.map_or(0, |seen| seen.messages);
         if is_overtaken || record.finished_at.is_some() {

@@ -87,7 +87,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn rerun_record(&mut self, id: &str) -> sqlx::Result<Option<RerunRecord>> {
         let select = format!(
             "SELECT actor, rerun_reason, rerun_filter, rerun_messages, rerun_position, {}, {} \
-             FROM {} WHERE audit_id = $1",
+             FROM {} WHERE audit_id = $1 AND rerun_filter IS NOT NULL",
             as_micros::<Db>("started_at"),
             as_micros::<Db>("finished_at"),
             Db::table_names(self.statements).audit,
@@ -107,12 +107,13 @@ impl<Db: Storing> StoredRows<'_, Db> {
         }))
     }
 
-    /// Locks the record with the request's id, and creates it if it is missing.
+    /// Locks the record with the request's id, and creates it if it is missing. Returns `None` if the id belongs to the
+    /// audit entry of another action.
     pub(crate) async fn lock_rerun(
         &mut self,
         request: RerunRequest<'_>,
         filter: &Filter,
-    ) -> sqlx::Result<RerunRecord> {
+    ) -> sqlx::Result<Option<RerunRecord>> {
         let (audit, now) = (&Db::table_names(self.statements).audit, Db::CURRENT_TIME);
         let or_lock = Db::on_conflict(
             audit,
@@ -137,9 +138,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .text(filter.rerun_key().as_str())
             .execute(self.conn)
             .await?;
-        self.rerun_record(request.id)
-            .await?
-            .ok_or(sqlx::Error::RowNotFound)
+        self.rerun_record(id).await
     }
 
     /// Adds a batch to a locked record. An empty batch finishes the rerun.
