@@ -132,13 +132,11 @@ async fn a_trace_continues_through_parking_replay_and_the_outbox() {
     let dead_letters = Admin::open(pool, &Tables::default())
         .await
         .unwrap()
+        .as_operator("ada")
         .dead_letters();
     eventually("a dead letter", || async {
         // Its parked row may not be gone yet.
-        matches!(
-            dead_letters.replay(1, "ada").await,
-            Ok(ReplayOutcome::Queued)
-        )
+        matches!(dead_letters.replay(1).await, Ok(ReplayOutcome::Queued))
     })
     .await;
     let spans = trace(42, 5).await;

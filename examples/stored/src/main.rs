@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use inbox_runtime::admin::{Admin, Filter, RerunRequest};
+use inbox_runtime::admin::{Admin, Filter, Operator, RerunRequest};
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{BoxError, Envelope, Inbox};
@@ -48,11 +48,13 @@ async fn week() -> Result<(), BoxError> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("invoices.db");
     let mut books = Books::open(&file).await?;
-    let admin = Admin::open(books.pool.clone(), &Tables::default()).await?;
+    let operator = Admin::open(books.pool.clone(), &Tables::default())
+        .await?
+        .as_operator("grace");
 
     crash(&mut books, &file).await?;
-    blocked_key(&mut books, &admin).await?;
-    rerun(&mut books, &admin).await?;
+    blocked_key(&mut books, &operator).await?;
+    rerun(&mut books, &operator).await?;
     books.check(8 * 119 + 120).await
 }
 
@@ -102,7 +104,10 @@ async fn crash(books: &mut Books, file: &Path) -> Result<(), BoxError> {
     Ok(())
 }
 
-async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
+async fn blocked_key(
+    books: &mut Books,
+    operator: &Admin<Sqlite, Operator>,
+) -> Result<(), BoxError> {
     println!(
         "\nTuesday: a new process takes over. The interrupted order is retried when its lease expires."
     );
@@ -110,7 +115,7 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
     let blocked = run_during(inbox, async {
         books.watch(5).await?;
         loop {
-            match admin
+            match operator
                 .messages()
                 .blocked(&Filter::new())
                 .await?
@@ -135,24 +140,24 @@ async fn blocked_key(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), Box
         "\nWednesday: a new release adds Austria's tax rate, and the operator unblocks that customer."
     );
     let inbox = worker(&books.pool, WITH_AUSTRIA).build().await?;
-    admin.messages().resume(blocked.head, "grace").await?;
+    operator.messages().resume(blocked.head).await?;
     run_during(inbox, books.watch(2)).await
 }
 
-async fn rerun(books: &mut Books, admin: &Admin<Sqlite>) -> Result<(), BoxError> {
+async fn rerun(books: &mut Books, operator: &Admin<Sqlite, Operator>) -> Result<(), BoxError> {
     println!("\nThursday: Germany's rate is 19%, not 16%. A new release fixes it.");
     let orders = Filter::new().consumer("invoices");
     let inbox = worker(&books.pool, RIGHT).build().await?;
 
-    let request = RerunRequest::new("tax-19", "grace", "the German rate was wrong");
+    let request = RerunRequest::new("tax-19", "the German rate was wrong");
     println!(
         "\nFriday: {}.",
-        admin.messages().rerun(&orders, request, |_| {}).await?
+        operator.messages().rerun(&orders, request, |_| {}).await?
     );
     run_during(inbox, books.watch(9)).await?;
     println!(
         "The same rerun again, by mistake: {}.",
-        admin.messages().rerun(&orders, request, |_| {}).await?
+        operator.messages().rerun(&orders, request, |_| {}).await?
     );
     Ok(())
 }

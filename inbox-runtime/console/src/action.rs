@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
-    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, OutboxSize, Progress,
-    Reassignment, RerunRequest, ResendReport,
+    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, Operator, OutboxSize, Progress,
+    Reassignment, RerunRequest, ResendReport, Role,
 };
 
 use super::format::{self, plural};
@@ -237,51 +237,46 @@ impl Action {
 
     pub(super) async fn run<Db: InboxDatabase>(
         &self,
-        admin: &Admin<Db>,
-        by: &str,
+        admin: &Admin<Db, Operator>,
         progress: impl FnMut(Progress) + Send,
     ) -> Result<Outcome, AdminError> {
         let (letters, messages, outbox) = (admin.dead_letters(), admin.messages(), admin.outbox());
         Ok(match self {
-            Self::Rows(action, ids) => action.run(admin, ids, by).await?,
-            Self::ReplayAll(filter) => letters.replay_all(filter, by, progress).await?.into(),
+            Self::Rows(action, ids) => action.run(admin, ids).await?,
+            Self::ReplayAll(filter) => letters.replay_all(filter, progress).await?.into(),
             Self::ForceReplayAll(filter) => {
-                letters.force_replay_all(filter, by, progress).await?.into()
+                letters.force_replay_all(filter, progress).await?.into()
             }
-            Self::DiscardAll(filter) => letters.discard_all(filter, by, progress).await?.into(),
-            Self::ForgetAll(filter) => letters.forget_all(filter, by, progress).await?.into(),
+            Self::DiscardAll(filter) => letters.discard_all(filter, progress).await?.into(),
+            Self::ForgetAll(filter) => letters.forget_all(filter, progress).await?.into(),
             Self::RetryAllNow(filter) => {
-                total(messages.retry_now(filter, by, progress).await?, "due now")
+                total(messages.retry_now(filter, progress).await?, "due now")
             }
             Self::Reassign { change, .. } => {
-                let report = messages.reassign(change, by).await?;
+                let report = messages.reassign(change).await?;
                 Outcome::new(report.moved, report.to_string())
             }
             Self::Rerun { filter, id, reason } => {
-                let request = RerunRequest::new(id, by, reason);
+                let request = RerunRequest::new(id, reason);
                 let report = messages.rerun(filter, request, progress).await?;
                 Outcome::new(report.queued, report.to_string())
             }
-            Self::RetryAllOutbox => total(outbox.retry_all(by).await?, "due now"),
+            Self::RetryAllOutbox => total(outbox.retry_all().await?, "due now"),
             Self::RedirectOutbox { from, to } => {
-                total(outbox.redirect(from, to, by).await?, "redirected")
+                total(outbox.redirect(from, to).await?, "redirected")
             }
-            Self::CancelResend(to) => {
-                total(outbox.cancel_resend(to.as_deref(), by).await?, "canceled")
-            }
+            Self::CancelResend(to) => total(outbox.cancel_resend(to.as_deref()).await?, "canceled"),
             Self::Resend(filter) => {
-                let report = outbox.resend(filter, by, progress).await?;
+                let report = outbox.resend(filter, progress).await?;
                 total(report.messages, &format!("queued{}", omissions(&report)))
             }
-            Self::AcceptBroker(name) => {
-                total(outbox.accept_broker(name, by).await?.into(), "accepted")
-            }
+            Self::AcceptBroker(name) => total(outbox.accept_broker(name).await?.into(), "accepted"),
             Self::Unsubscribe {
                 destination,
                 consumer,
                 message_type,
             } => {
-                let ending = outbox.unsubscribe(destination, consumer, message_type.as_deref(), by);
+                let ending = outbox.unsubscribe(destination, consumer, message_type.as_deref());
                 match ending.await? {
                     None => total(0, "unsubscribed"),
                     Some(0) => total(1, "unsubscribed"),
@@ -290,61 +285,55 @@ impl Action {
             }
             Self::PauseConsumer(name) => {
                 let effect = pause_effect(admin, name).await?.unwrap_or_default();
-                total(
-                    admin.pause(name, by).await?.into(),
-                    &format!("paused{effect}"),
-                )
+                total(admin.pause(name).await?.into(), &format!("paused{effect}"))
             }
-            Self::ClearMissed(source) => {
-                total(admin.clear_missed(source, by).await?.into(), "cleared")
-            }
+            Self::ClearMissed(source) => total(admin.clear_missed(source).await?.into(), "cleared"),
             Self::CloseBreaker(name) => {
-                admin.close_breaker(name, by).await?;
+                admin.close_breaker(name).await?;
                 Outcome::new(
                     1,
                     "each process closes the breaker at its next poll".to_owned(),
                 )
             }
-            Self::ResumeConsumer(name) => total(admin.resume(name, by).await?.into(), "resumed"),
+            Self::ResumeConsumer(name) => total(admin.resume(name).await?.into(), "resumed"),
             Self::AcceptIds {
                 consumer,
                 fingerprint,
             } => total(
-                admin.accept_ids(consumer, fingerprint, by).await?.into(),
+                admin.accept_ids(consumer, fingerprint).await?.into(),
                 "accepted",
             ),
             Self::ResetRetention(name) => admin
-                .reset_retention(name, by)
+                .reset_retention(name)
                 .await
                 .map(|()| total(1, "reset"))?,
-            Self::ResetOutboxRetention => outbox
-                .reset_retention(by)
-                .await
-                .map(|()| total(1, "reset"))?,
+            Self::ResetOutboxRetention => {
+                outbox.reset_retention().await.map(|()| total(1, "reset"))?
+            }
             Self::ResetDurability(name) => admin
-                .reset_durability(name, by)
+                .reset_durability(name)
                 .await
                 .map(|()| total(1, "reset"))?,
             Self::ResetOutboxDurability => outbox
-                .reset_durability(by)
+                .reset_durability()
                 .await
                 .map(|()| total(1, "reset"))?,
             Self::StartPartitioning(name) => {
-                let start = format::timestamp(admin.start_partitioning(name, by).await?);
+                let start = format::timestamp(admin.start_partitioning(name).await?);
                 Outcome::new(
                     1,
                     format!("messages created at or after {start} are claimed in partitions"),
                 )
             }
             Self::AcceptLostPartitions(name, before) => {
-                let was_lost = admin.accept_lost_partitions(name, *before, by).await?;
+                let was_lost = admin.accept_lost_partitions(name, *before).await?;
                 total(was_lost.into(), "accepted")
             }
             Self::CreatePartitions(ahead) => {
-                total(admin.create_partitions(*ahead, by).await?, "created")
+                total(admin.create_partitions(*ahead).await?, "created")
             }
-            Self::Erase(filter) => total(admin.erase(filter, by).await?, "erased"),
-            Self::Purge(filter) => total(admin.purge(filter, by, progress).await?, "deleted"),
+            Self::Erase(filter) => total(admin.erase(filter).await?, "erased"),
+            Self::Purge(filter) => total(admin.purge(filter, progress).await?, "deleted"),
         })
     }
 }
@@ -360,7 +349,7 @@ pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
 
 /// Returns a clause that names the other consumers that a pause stops, if there are any.
 async fn pause_effect<Db: InboxDatabase>(
-    admin: &Admin<Db>,
+    admin: &Admin<Db, impl Role>,
     consumer: &str,
 ) -> Result<Option<String>, AdminError> {
     let others = admin.stopped_by_pausing(consumer).await?;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use inbox_runtime::InboxDatabase;
-use inbox_runtime::admin::{Admin, AdminError, Filter, WaitingState};
+use inbox_runtime::admin::{Admin, AdminError, Filter, Operator, WaitingState};
 
 use super::format::{self, plural};
 use super::outcome::{Outcome, total};
@@ -119,9 +119,8 @@ impl RowAction {
 
     pub(super) async fn run<Db: InboxDatabase>(
         &self,
-        admin: &Admin<Db>,
+        admin: &Admin<Db, Operator>,
         ids: &BTreeSet<i64>,
-        by: &str,
     ) -> Result<Outcome, AdminError> {
         let mut ids = Vec::from_iter(ids.iter().copied());
         // Removing a message releases the next one of its key, which may be selected too.
@@ -130,7 +129,7 @@ impl RowAction {
         }
         let (mut changed, mut skipped, mut errors) = (0, 0, Vec::new());
         for (done, &id) in ids.iter().enumerate() {
-            match Box::pin(self.run_one(admin, id, by)).await {
+            match Box::pin(self.run_one(admin, id)).await {
                 result if ids.len() == 1 => return result,
                 Ok(one) if !one.errors.is_empty() => errors.extend(one.errors),
                 Ok(one) if one.changed == 0 => skipped += 1,
@@ -162,27 +161,26 @@ impl RowAction {
 
     async fn run_one<Db: InboxDatabase>(
         &self,
-        admin: &Admin<Db>,
+        admin: &Admin<Db, Operator>,
         id: i64,
-        by: &str,
     ) -> Result<Outcome, AdminError> {
         let (letters, messages, outbox) = (admin.dead_letters(), admin.messages(), admin.outbox());
         let done = |verb: &'static str| move |()| total(1, verb);
         match self {
-            Self::Replay => letters.replay(id, by).await.map(Outcome::from),
+            Self::Replay => letters.replay(id).await.map(Outcome::from),
             // Two operators may have confirmed the same prompt.
             Self::ForceReplay { known_until } => match letters.get(id).await?.entry {
                 entry if !entry.is_open() && entry.replayed_at > *known_until => Ok(Outcome::new(
                     0,
                     "already replayed, nothing changed".to_owned(),
                 )),
-                _ => letters.force_replay(id, by).await.map(Outcome::from),
+                _ => letters.force_replay(id).await.map(Outcome::from),
             },
-            Self::Discard => letters.discard(id, by).await.map(done("deleted")),
-            Self::Forget => letters.forget(id, by).await.map(done("forgotten")),
+            Self::Discard => letters.discard(id).await.map(done("deleted")),
+            Self::Forget => letters.forget(id).await.map(done("forgotten")),
             Self::RetryNow(filter) => {
                 let filter = filter.clone().id(id);
-                let mut outcome = total(messages.retry_now(&filter, by, |_| ()).await?, "due now");
+                let mut outcome = total(messages.retry_now(&filter, |_| ()).await?, "due now");
                 if outcome.changed == 0 {
                     let entry = messages.get(id).await?.entry;
                     let why = match messages.waiting(&filter).await?.is_empty() {
@@ -195,14 +193,11 @@ impl RowAction {
                 }
                 Ok(outcome)
             }
-            Self::DeadLetter => messages
-                .dead_letter(id, by)
-                .await
-                .map(done("dead-lettered")),
-            Self::Resume => messages.resume(id, by).await.map(Outcome::from),
-            Self::Skip => messages.skip(id, by).await.map(done("skipped")),
-            Self::RetryOutbox => outbox.retry(id, by).await.map(done("due now")),
-            Self::DiscardOutbox => outbox.discard(id, by).await.map(done("discarded")),
+            Self::DeadLetter => messages.dead_letter(id).await.map(done("dead-lettered")),
+            Self::Resume => messages.resume(id).await.map(Outcome::from),
+            Self::Skip => messages.skip(id).await.map(done("skipped")),
+            Self::RetryOutbox => outbox.retry(id).await.map(done("due now")),
+            Self::DiscardOutbox => outbox.discard(id).await.map(done("discarded")),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::behind::explain_behind;
 use super::handlers::HandlerStatus;
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, Role};
 use crate::db::{InboxDatabase, RowCounts, Timestamped};
 use crate::observe::{AlertKind, LastError};
 use crate::reports::documents::{MessageCounts, ProcessReport, elapsed};
@@ -157,7 +157,7 @@ pub(super) struct Activity {
     pub(super) behind: BTreeMap<String, String>,
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// `reports` must be sorted newest first.
     pub(super) async fn activity(
         &self,

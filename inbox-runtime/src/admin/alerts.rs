@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, Role};
 use crate::db::{ConsumerRow, InboxDatabase};
 use crate::maintenance::{nodes, partitions};
 use crate::observe::{Alert, AlertKind, Subject};
@@ -10,7 +10,7 @@ use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::about;
 use crate::wording::list;
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Finds the database's nodes that are down, even if no process is running to report them.
     pub(super) async fn node_alert(&self) -> Result<Option<Alert>, AdminError> {
         let probing = self

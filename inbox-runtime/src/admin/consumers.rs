@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CanChange, Role};
 use crate::connection::read_consumers;
 use crate::db::{ConsumerRow, InboxDatabase};
 use crate::records::FINGERPRINT_DIGITS;
@@ -72,7 +72,7 @@ impl ConsumerRecord {
     }
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns the record of every consumer that has started on these tables, sorted by name.
     ///
     /// # Errors
@@ -100,8 +100,6 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// the other consumers of those sources**. [`stopped_by_pausing`](Self::stopped_by_pausing) names them.
     /// [`Inbox::process`](crate::Inbox::process) returns [`Retry`](crate::Outcome::Retry) for the consumer's messages.
     ///
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
@@ -112,31 +110,36 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.pause("billing", "ada").await?;
+    /// let operator = admin.as_operator("ada");
+    /// operator.pause("billing").await?;
     /// // After deploying the fix:
-    /// admin.resume("billing", "ada").await?;
+    /// operator.resume("billing").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn pause(&self, consumer: &str, by: &str) -> Result<bool, AdminError> {
+    pub async fn pause(&self, consumer: &str) -> Result<bool, AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.check_consumer(consumer).await?;
             self.write("the consumer", |session, _| {
-                Box::pin(async move { session.consumers().pause(consumer, by).await })
+                Box::pin(async move { session.consumers().pause(consumer, self.role.name()).await })
             })
             .await
         };
         let action = format!("pause consumer `{consumer}`");
-        self.audited(by, action, work, summary).await
+        self.audited(action, work, summary).await
     }
 
     /// Resumes a [paused](Self::pause) consumer in all processes. Returns `false` if it was not paused.
     ///
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
-    pub async fn resume(&self, consumer: &str, by: &str) -> Result<bool, AdminError> {
+    pub async fn resume(&self, consumer: &str) -> Result<bool, AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.check_consumer(consumer).await?;
             self.write("the consumer", |session, _| {
@@ -145,7 +148,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
         };
         let action = format!("resume consumer `{consumer}`");
-        self.audited(by, action, work, summary).await
+        self.audited(action, work, summary).await
     }
 
     /// Closes the [circuit breakers](crate::config::CircuitBreaker) of a consumer and of its sources, in all processes.
@@ -153,8 +156,6 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Each process does so within its [poll interval](crate::InboxBuilder::poll_interval). If messages still fail,
     /// they are dead-lettered until the breaker opens again. That includes a message that
     /// [holds](crate::SourceConfig::max_hold) one of the sources, so later messages may overtake it.
-    ///
-    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -166,10 +167,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.close_breaker("billing", "ada").await?;
+    /// admin.as_operator("ada").close_breaker("billing").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn close_breaker(&self, consumer: &str, by: &str) -> Result<(), AdminError> {
+    pub async fn close_breaker(&self, consumer: &str) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.check_consumer(consumer).await?;
             self.write("the consumer", |session, _| {
@@ -178,7 +182,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
         };
         let action = format!("close the circuit breaker of consumer `{consumer}`");
-        self.audited(by, action, work, |()| "done".to_owned()).await
+        self.audited(action, work, |()| "done".to_owned()).await
     }
 
     /// Lets a consumer start with changed [id rules](crate::guide::operating#consumer-records).
@@ -188,8 +192,6 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// `fingerprint` identifies the new rules. Copy it from the error of [`build`](crate::InboxBuilder::build). It
     /// depends only on the configuration, so it is the same in every environment and after a restore. Earlier rules
     /// stay accepted, so you can roll back. Returns `false` if the fingerprint was already accepted.
-    ///
-    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -202,15 +204,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.accept_ids("billing", "3fa85f645717", "ada").await?;
+    /// admin.as_operator("ada").accept_ids("billing", "3fa85f645717").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn accept_ids(
-        &self,
-        consumer: &str,
-        fingerprint: &str,
-        by: &str,
-    ) -> Result<bool, AdminError> {
+    pub async fn accept_ids(&self, consumer: &str, fingerprint: &str) -> Result<bool, AdminError>
+    where
+        R: CanChange,
+    {
         let is_digit = |c: char| matches!(c, '0'..='9' | 'a'..='f');
         if fingerprint.len() != FINGERPRINT_DIGITS || !fingerprint.chars().all(is_digit) {
             return Err(AdminError::InvalidText {
@@ -240,7 +240,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
         };
         let action = format!("accept the id rules {fingerprint} of consumer `{consumer}`");
-        self.audited(by, action, work, summary).await
+        self.audited(action, work, summary).await
     }
 
     /// Lets a consumer's retention become shorter.
@@ -250,8 +250,6 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// own retention again, and the longest one applies. An inbox that is stopped, or that only uses
     /// [`process`](crate::Inbox::process), records its retention at its next `build()`.
     ///
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
@@ -262,10 +260,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.reset_retention("billing", "ada").await?;
+    /// admin.as_operator("ada").reset_retention("billing").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reset_retention(&self, consumer: &str, by: &str) -> Result<(), AdminError> {
+    pub async fn reset_retention(&self, consumer: &str) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.check_consumer(consumer).await?;
             self.write("the consumer", |session, _| {
@@ -274,7 +275,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
         };
         let action = format!("reset the retention of consumer `{consumer}`");
-        self.audited(by, action, work, |()| "done".to_owned()).await
+        self.audited(action, work, |()| "done".to_owned()).await
     }
 
     /// Lets a consumer wait for fewer [standbys](crate::config::Durability).
@@ -284,8 +285,6 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// setting again within a minute. An inbox that only uses [`process`](crate::Inbox::process) does so at its next
     /// `build()`.
     ///
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
@@ -296,10 +295,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.reset_durability("billing", "ada").await?;
+    /// admin.as_operator("ada").reset_durability("billing").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reset_durability(&self, consumer: &str, by: &str) -> Result<(), AdminError> {
+    pub async fn reset_durability(&self, consumer: &str) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.check_consumer(consumer).await?;
             self.write("the consumer", |session, _| {
@@ -308,7 +310,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             .await
         };
         let action = format!("reset the durability of consumer `{consumer}`");
-        self.audited(by, action, work, |()| "done".to_owned()).await
+        self.audited(action, work, |()| "done".to_owned()).await
     }
 
     pub(super) async fn check_consumer(&self, name: &str) -> Result<(), AdminError> {

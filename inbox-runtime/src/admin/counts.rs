@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, Role};
 use crate::db::{AuditRows, InboxDatabase, ReportRows, RowCounts};
 
 /// How long a reader reuses its own counts, for each counted row and at most. This rations them by their cost.
 const REUSE_PER_ROW: Duration = Duration::from_micros(100);
 const MAX_REUSE: Duration = Duration::from_secs(30);
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns the latest counts, unless they are stale or an operator has acted since. It then counts the rows itself,
     /// and writes nothing.
     pub(super) async fn counts(&self, is_any_running: bool) -> Result<Arc<RowCounts>, AdminError> {

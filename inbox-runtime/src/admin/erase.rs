@@ -1,7 +1,7 @@
 //! Erases the payloads of a message or a tenant.
 
 use super::validate::{check_filter, check_names_consumers, check_selects_messages};
-use super::{Admin, AdminError, Filter};
+use super::{Admin, AdminError, CanChange, Filter, Role};
 use crate::db::{Erasable, InboxDatabase, Search};
 
 /// The number of keys read per query. It is large, because a search by tenant scans the table.
@@ -12,7 +12,7 @@ const BATCH_SIZE: usize = 200;
 
 const SUBJECT: &str = "a message to erase";
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Counts the rows that [`erase`](Self::erase) would change.
     ///
     /// # Errors
@@ -57,10 +57,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// let rows = admin.erase(&Filter::new().all_consumers().tenant("acme"), "ada").await?;
+    /// let rows = admin.as_operator("ada").erase(&Filter::new().all_consumers().tenant("acme")).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn erase(&self, filter: &Filter, by: &str) -> Result<u64, AdminError> {
+    pub async fn erase(&self, filter: &Filter) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
         let filter = &self.resolve_ids(filter).await?;
         self.check_erasable(filter).await?;
         check_names_consumers(filter)?;
@@ -76,7 +79,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             Ok(erased)
         };
         let action = format!("erase payloads ({filter})");
-        self.audited(by, action, work, |count| format!("{count} erased"))
+        self.audited(action, work, |count| format!("{count} erased"))
             .await
     }
 

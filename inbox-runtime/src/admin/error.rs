@@ -16,7 +16,7 @@ use crate::db::{MessageRecord, RerunRecord};
 /// # use inbox_runtime::admin::{Admin, AdminError};
 /// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// match admin.dead_letters().discard(7, "ada").await {
+/// match admin.as_operator("ada").dead_letters().discard(7).await {
 ///     Ok(()) | Err(AdminError::DeadLetterNotFound { .. }) => println!("the dead letter is gone"),
 ///     Err(error) => return Err(error),
 /// }
@@ -259,8 +259,9 @@ impl AdminError {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let operator = admin.as_operator("ada");
     /// for id in [7, 8, 9] {
-    ///     match admin.dead_letters().discard(id, "ada").await {
+    ///     match operator.dead_letters().discard(id).await {
     ///         Err(error) if error.concerns_one_entry() => eprintln!("{error}"),
     ///         result => result?,
     ///     }

@@ -1,10 +1,10 @@
 //! Finds everything that the tables hold about a message.
 
 use super::validate::{check_filter, check_selects_messages};
-use super::{Admin, AdminError, Filter};
+use super::{Admin, AdminError, Filter, Role};
 use crate::db::{InboxDatabase, MessageRecord, Search};
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns what happened to a message in each consumer, sorted by tenant, message id and time.
     ///
     /// The result includes the local messages that it published, under their own ids.

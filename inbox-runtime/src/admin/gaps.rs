@@ -1,16 +1,14 @@
 //! Shows and clears the alert for missed messages.
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CanChange, Role};
 use crate::db::{InboxDatabase, ReportRows};
 use crate::observe::{Alert, AlertKind, Subject};
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Clears a source's [alert for missed messages](AlertKind::MessagesMissed). Returns `false` if it has none.
     ///
     /// This recovers nothing, so let the producer resend the messages first. Only a new loss raises the alert again.
     /// Running processes follow within six [report intervals](crate::InboxBuilder::report_interval).
-    ///
-    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -21,15 +19,18 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// ```no_run
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
-    /// admin.clear_missed("orders", "ada").await?;
+    /// admin.as_operator("ada").clear_missed("orders").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn clear_missed(&self, source: &str, by: &str) -> Result<bool, AdminError> {
+    pub async fn clear_missed(&self, source: &str) -> Result<bool, AdminError>
+    where
+        R: CanChange,
+    {
         let work = self.write("the alert", |session, _| {
             Box::pin(async move { session.reports().clear_gaps(source).await })
         });
         let action = format!("clear the missed messages of source `{source}`");
-        self.audited(by, action, work, |_| "done".to_owned()).await
+        self.audited(action, work, |_| "done".to_owned()).await
     }
 
     pub(super) async fn gap_alerts(&self) -> Result<Vec<Alert>, AdminError> {

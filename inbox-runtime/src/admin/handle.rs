@@ -11,9 +11,9 @@ use inbox_core::schema::Tables;
 use sqlx::Pool;
 use tokio::sync::Mutex;
 
-use super::AdminError;
 use super::pool::UncachedPool;
 use super::validate::check_name;
+use super::{AdminError, CanChange, Operator, ReadOnly, Role};
 use crate::connection::ConnectionGuard;
 use crate::context::Context;
 use crate::db::{
@@ -37,8 +37,8 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 /// An `Admin` does not need a running inbox. It is also safe to use while inboxes are running, and from several
 /// processes concurrently. Each call uses one connection from the pool at a time. Clones share the pool.
 ///
-/// Every method that makes a change takes the operator's name as `by` (1 to 255 bytes), and writes an entry to the
-/// [audit log](Self::audit_log).
+/// A plain `Admin` can only read. The methods that make a change have the bound `R: CanChange`, and need the handle
+/// that [`as_operator`](Self::as_operator) returns. Each of them writes an entry to the [audit log](Self::audit_log).
 ///
 /// # Cancel safety
 ///
@@ -63,11 +63,12 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 /// for entry in admin.dead_letters().list(&billing).await?.entries {
 ///     println!("{} {:?}: {}", entry.id, entry.message_id, entry.failure);
 /// }
-/// let report = admin.dead_letters().replay_all(&billing, "ada", |progress| println!("{progress}")).await?;
+/// let operator = admin.as_operator("ada");
+/// let report = operator.dead_letters().replay_all(&billing, |progress| println!("{progress}")).await?;
 /// println!("{} queued", report.changed);
 /// # Ok(()) }
 /// ```
-pub struct Admin<Db: InboxDatabase> {
+pub struct Admin<Db: InboxDatabase, R: Role = ReadOnly> {
     pub(super) pool: UncachedPool<Db>,
     pub(super) session_config: Arc<SessionConfig<Db>>,
     /// The options of a transaction.
@@ -76,6 +77,7 @@ pub struct Admin<Db: InboxDatabase> {
     pub(super) cached_stats: Arc<Mutex<Option<Timestamped<TablesReport>>>>,
     /// The same for the counts of unfinished rows.
     pub(super) cached_counts: Arc<Mutex<Option<Arc<RowCounts>>>>,
+    pub(super) role: R,
 }
 
 /// The result of [`Admin::check`].
@@ -163,6 +165,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             begin,
             cached_stats: Arc::default(),
             cached_counts: Arc::default(),
+            role: ReadOnly,
         }
     }
 
@@ -223,6 +226,40 @@ impl<Db: InboxDatabase> Admin<Db> {
             warnings: texts(&inspection.findings, &[Severity::Warning]),
         })
     }
+}
+
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
+    /// Returns a handle that can also make changes, which the [audit log](Self::audit_log) records under `name`.
+    ///
+    /// This does not authenticate or authorize anyone. If the name is blank, is longer than 255 bytes or contains
+    /// U+0000, every change fails with [`AdminError::InvalidText`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let operator = admin.as_operator("ada");
+    /// operator.dead_letters().replay(7).await?;
+    /// operator.resume("billing").await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn as_operator(&self, name: &str) -> Admin<Db, Operator> {
+        self.with_role(Operator { name: name.into() })
+    }
+
+    fn with_role<New: Role>(&self, role: New) -> Admin<Db, New> {
+        Admin {
+            pool: self.pool.clone(),
+            session_config: Arc::clone(&self.session_config),
+            begin: self.begin,
+            cached_stats: Arc::clone(&self.cached_stats),
+            cached_counts: Arc::clone(&self.cached_counts),
+            role,
+        }
+    }
 
     /// Returns the database's current time, for use with [`Filter::as_of`](super::Filter::as_of).
     ///
@@ -247,27 +284,27 @@ impl<Db: InboxDatabase> Admin<Db> {
         })
         .await
     }
+}
 
+impl<Db: InboxDatabase, R: CanChange> Admin<Db, R> {
     /// Writes an audit entry, runs `work`, and adds the result. If the entry cannot be written, `work` does not run.
     #[inline(never)] // See `precompiled`.
     pub(super) fn audited<'a, T: Send + 'a>(
         &'a self,
-        by: &'a str,
         action: String,
         work: impl Future<Output = Result<T, AdminError>> + Send + 'a,
         summary: fn(&T) -> String,
     ) -> BoxFuture<'a, Result<T, AdminError>> {
-        self.audited_boxed(by, action, work.boxed(), summary)
-            .boxed()
+        self.audited_boxed(action, work.boxed(), summary).boxed()
     }
 
     async fn audited_boxed<T>(
         &self,
-        by: &str,
         action: String,
         work: BoxFuture<'_, Result<T, AdminError>>,
         summary: fn(&T) -> String,
     ) -> Result<T, AdminError> {
+        let by = self.role.name();
         check_name(by)?;
         let (id, action) = (
             &format!("{:032x}", fastrand::u128(..)),
@@ -321,20 +358,16 @@ fn texts(findings: &[Finding], severities: &[Severity]) -> Vec<String> {
     matching.map(|finding| finding.text.clone()).collect()
 }
 
-impl<Db: InboxDatabase> Clone for Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Clone for Admin<Db, R> {
     fn clone(&self) -> Self {
-        Self {
-            pool: self.pool.clone(),
-            session_config: Arc::clone(&self.session_config),
-            begin: self.begin,
-            cached_stats: Arc::clone(&self.cached_stats),
-            cached_counts: Arc::clone(&self.cached_counts),
-        }
+        self.with_role(self.role.clone())
     }
 }
 
-impl<Db: InboxDatabase> fmt::Debug for Admin<Db> {
+impl<Db: InboxDatabase, R: Role> fmt::Debug for Admin<Db, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Admin").finish_non_exhaustive()
+        f.debug_struct("Admin")
+            .field("role", &self.role)
+            .finish_non_exhaustive()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, Role};
 use crate::db::{InboxDatabase, ReportRows, Timestamped};
 use crate::reports::documents::{MessageCounts, ProcessReport, elapsed};
 use crate::reports::history::{Bucket, Checkpoint, Resolution};
@@ -53,7 +53,7 @@ pub struct HistoryPoint {
     pub starts: u64,
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns a consumer's throughput, failures, handler time and backlog over time.
     ///
     /// The history is empty if no process has [reported](crate::InboxBuilder::report_interval) the consumer.

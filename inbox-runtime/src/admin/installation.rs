@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, Role};
 use crate::db::{InboxDatabase, address, read_namespace, read_server_name};
 use crate::reports::documents::ProcessReport;
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns the part of the [installation's name](Self::installation) that is known even if the database is down.
     ///
     /// It describes where the tables are, and contains no credentials.

@@ -1,10 +1,10 @@
 //! Reads and ends the subscriptions to local destinations.
 
 use super::transaction::BATCH_PAUSE;
-use super::{Admin, AdminError, Outbox};
+use super::{Admin, AdminError, CanChange, Outbox, Role};
 use crate::db::{Destinations, InboxDatabase, RelayRow, RelayRows};
 
-impl<Db: InboxDatabase> Outbox<Db> {
+impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     /// Ends a consumer's subscription to a [local destination](crate::guide::outbox#without-a-broker), or to one type.
     ///
     /// Nothing else ends a subscription, so that a rollback loses no message.
@@ -20,8 +20,6 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// between**.
     ///
     /// Returns the number of new dead letters, or `None` if there was neither such a subscription nor such a message.
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns an error if no consumer has ever subscribed to the destination, or if a statement fails.
@@ -32,8 +30,9 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.outbox().unsubscribe("receipts", "fax", None, "ada").await?;
-    /// admin.outbox().unsubscribe("receipts", "mail", Some("Refunded"), "ada").await?;
+    /// let operator = admin.as_operator("ada");
+    /// operator.outbox().unsubscribe("receipts", "fax", None).await?;
+    /// operator.outbox().unsubscribe("receipts", "mail", Some("Refunded")).await?;
     /// # Ok(()) }
     /// ```
     pub async fn unsubscribe(
@@ -41,8 +40,10 @@ impl<Db: InboxDatabase> Outbox<Db> {
         destination: &str,
         consumer: &str,
         message_type: Option<&str>,
-        by: &str,
-    ) -> Result<Option<u64>, AdminError> {
+    ) -> Result<Option<u64>, AdminError>
+    where
+        R: CanChange,
+    {
         let remove = move |record: &mut RelayRow| {
             let subscribers = record.destinations.get_mut(destination)?;
             let (Some(name), Some(own)) = (message_type, subscribers.get_mut(consumer)) else {
@@ -80,7 +81,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
             of_type.unwrap_or_default()
         );
         self.admin
-            .audited(by, action, work, |canceled| {
+            .audited(action, work, |canceled| {
                 format!("{} dead-lettered", canceled.unwrap_or(0))
             })
             .await
@@ -115,7 +116,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     }
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     pub(super) async fn destinations(&self) -> Result<Destinations, AdminError> {
         let reading = self.read(|conn, statements| {
             Box::pin(async move { RelayRows::<Db>::new(conn, *statements).get().await })

@@ -4,13 +4,13 @@ use std::time::SystemTime;
 
 use inbox_core::__internal::MAX_CREATED_AHEAD;
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CanChange, Role};
 use crate::db::{InboxDatabase, Periods};
 use crate::maintenance::partitions;
 
 const SUBJECT: &str = "the table of partitioned claims";
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Gives up the claims in a consumer's lost partitions, and creates empty ones. Returns `false` if none is lost.
     ///
     /// A partition is lost if anything but the purge has dropped it. Its messages wait until you restore it or call
@@ -22,8 +22,6 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// the time of the loss plus the error of the producers' clocks. **If it is too early, messages can be applied
     /// twice.** The default, and the maximum, is an hour from now. That is always safe, but if the current partition
     /// is lost, it makes the next hour's messages late too.
-    ///
-    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -39,15 +37,17 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// ```no_run
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
-    /// admin.accept_lost_partitions("billing", None, "ada").await?;
+    /// admin.as_operator("ada").accept_lost_partitions("billing", None).await?;
     /// # Ok(()) }
     /// ```
     pub async fn accept_lost_partitions(
         &self,
         consumer: &str,
         created_before: Option<SystemTime>,
-        by: &str,
-    ) -> Result<bool, AdminError> {
+    ) -> Result<bool, AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.check_consumer(consumer).await?;
             let (pool, statements) = (&self.pool, self.statements());
@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             Ok(!lost.is_empty())
         };
         let action = format!("accept the lost partitions of consumer `{consumer}`");
-        self.audited(by, action, work, |_| "done".to_owned()).await
+        self.audited(action, work, |_| "done".to_owned()).await
     }
 
     async fn make_late(&self, consumer: &str, periods: &Periods) -> Result<(), AdminError> {

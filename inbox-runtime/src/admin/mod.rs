@@ -1,7 +1,8 @@
 //! Inspects and repairs an inbox through its database: dead letters, waiting and processed messages, and the outbox.
 //!
 //! [`Admin`] is the entry point. The CLI and the dashboard are built on its public methods, so your own tools can do
-//! everything that they do. Lists and bulk actions take a [`Filter`].
+//! everything that they do. Lists and bulk actions take a [`Filter`]. To make changes, first name the operator with
+//! [`Admin::as_operator`].
 //!
 //! The status and the entries of lists implement `Serialize`, which produces the CLI's JSON output. Times are in
 //! RFC 3339, durations are in seconds, and payloads and headers are left out.
@@ -31,6 +32,7 @@ mod pool;
 pub(crate) mod precompiled;
 mod purge;
 mod results;
+mod role;
 mod scopes;
 mod status;
 mod transaction;
@@ -48,6 +50,7 @@ pub use messages::{Messages, RerunReport};
 pub use outbox::Outbox;
 pub use purge::Expired;
 pub use results::{BulkReport, Page, Progress, TableStats};
+pub use role::{CanChange, Operator, ReadOnly, Role};
 pub use status::{ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]

@@ -8,7 +8,7 @@ use inbox_core::Envelope;
 
 use super::transaction::BATCH_PAUSE;
 use super::validate::{check_filter, check_text};
-use super::{Admin, AdminError, Filter, Page, Progress};
+use super::{Admin, AdminError, CanChange, Filter, Page, Progress, ReadOnly, Role};
 use crate::db::{
     FailureText, InboxDatabase, OutboxEntry, OutboxId, OutboxRows, OutboxSize, OutboxState,
     ResendReport,
@@ -40,25 +40,25 @@ const SUBJECT: &str = "the outbox";
 ///     println!("{} for {}: {:?}", entry.id, entry.destination, entry.failure);
 /// }
 /// // After creating the missing queue:
-/// admin.outbox().retry_all("ada").await?;
+/// admin.as_operator("ada").outbox().retry_all().await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-pub struct Outbox<Db: InboxDatabase> {
-    pub(super) admin: Admin<Db>,
+pub struct Outbox<Db: InboxDatabase, R: Role = ReadOnly> {
+    pub(super) admin: Admin<Db, R>,
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns a handle that lists, retries, redirects, discards and resends outbox messages.
     #[must_use]
-    pub fn outbox(&self) -> Outbox<Db> {
+    pub fn outbox(&self) -> Outbox<Db, R> {
         Outbox {
             admin: self.clone(),
         }
     }
 }
 
-impl<Db: InboxDatabase> Outbox<Db> {
+impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     /// Counts the unsent messages in each state.
     ///
     /// # Errors
@@ -121,12 +121,15 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// This includes a message that is deferred until its next attempt. A relay sends the message at its next poll,
     /// followed by any messages that it was blocking.
     ///
-    /// `id` is the row id from [`list`](Self::list), not the message id. `by` is the operator's name for the audit log.
+    /// `id` is the row id from [`list`](Self::list), not the message id.
     ///
     /// # Errors
     ///
     /// Returns [`AdminError::NotInOutbox`] if there is no such message, or an error if a statement fails.
-    pub async fn retry(&self, id: impl Into<OutboxId>, by: &str) -> Result<(), AdminError> {
+    pub async fn retry(&self, id: impl Into<OutboxId>) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let OutboxId(id) = id.into();
         let work = async {
             let wanted = "dead or scheduled message";
@@ -137,7 +140,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
         };
         let action = format!("retry outbox message {id}");
         self.admin
-            .audited(by, action, work, |()| "due now".to_owned())
+            .audited(action, work, |()| "due now".to_owned())
             .await
     }
 
@@ -150,14 +153,17 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Cancel safety
     ///
     /// If you drop the future, the messages that were already changed stay due. Call it again to retry the rest.
-    pub async fn retry_all(&self, by: &str) -> Result<u64, AdminError> {
+    pub async fn retry_all(&self) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.retry_ids(&self.ids(OutboxState::Dead, None).await?)
                 .await
         };
         let action = "retry all dead letters in the outbox".to_owned();
         self.admin
-            .audited(by, action, work, |count| format!("{count} due now"))
+            .audited(action, work, |count| format!("{count} due now"))
             .await
     }
 
@@ -173,7 +179,10 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Cancel safety
     ///
     /// If you drop the future, some messages may already be redirected. Call it again to redirect the rest.
-    pub async fn redirect(&self, from: &str, to: &str, by: &str) -> Result<u64, AdminError> {
+    pub async fn redirect(&self, from: &str, to: &str) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
         check_text("destination", to, MAX_DESTINATION_BYTES)?;
         let work = async {
             let mut redirected = 0;
@@ -188,7 +197,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
         };
         let action = format!("redirect outbox messages from `{from}` to `{to}`");
         self.admin
-            .audited(by, action, work, |count| format!("{count} redirected"))
+            .audited(action, work, |count| format!("{count} redirected"))
             .await
     }
 
@@ -197,13 +206,16 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// If an earlier attempt to send the message was not confirmed, the broker may have received it anyway. A message
     /// that is being [resent](Self::resend) is not deleted, but counts as sent again.
     ///
-    /// `id` is the row id from [`list`](Self::list), not the message id. `by` is the operator's name for the audit log.
+    /// `id` is the row id from [`list`](Self::list), not the message id.
     ///
     /// # Errors
     ///
     /// Returns [`AdminError::NotInOutbox`] if there is no such message. Also returns an error if a relay keeps the
     /// outbox locked for too long, or if a statement fails.
-    pub async fn discard(&self, id: impl Into<OutboxId>, by: &str) -> Result<(), AdminError> {
+    pub async fn discard(&self, id: impl Into<OutboxId>) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let OutboxId(id) = id.into();
         let work = async {
             let writing = self.admin.write(SUBJECT, move |session, _| {
@@ -217,7 +229,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
         };
         let action = format!("discard outbox message {id}");
         self.admin
-            .audited(by, action, work, |()| "discarded".to_owned())
+            .audited(action, work, |()| "discarded".to_owned())
             .await
     }
 
@@ -248,8 +260,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// A message that was resent before belongs to every period from its first sending to its last.
     ///
     /// Returns when the messages are queued, and calls `progress` after each batch. Relays then send them alongside
-    /// new messages, and [`OutboxSize::resending`] counts those that are left. `by` is the operator's name for the
-    /// audit log.
+    /// new messages, and [`OutboxSize::resending`] counts those that are left.
     ///
     /// # Errors
     ///
@@ -268,15 +279,18 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let filter = Filter::new().destination("charges");
-    /// let report = admin.outbox().resend(&filter, "ada", |progress| println!("{progress}")).await?;
+    /// let operator = admin.as_operator("ada");
+    /// let report = operator.outbox().resend(&filter, |progress| println!("{progress}")).await?;
     /// # Ok(()) }
     /// ```
     pub async fn resend(
         &self,
         filter: &Filter,
-        by: &str,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<ResendReport, AdminError> {
+    ) -> Result<ResendReport, AdminError>
+    where
+        R: CanChange,
+    {
         let total = self.count_sent(filter).await?.messages;
         let work = async {
             let last = self.admin.write(SUBJECT, |session, _| {
@@ -308,13 +322,13 @@ impl<Db: InboxDatabase> Outbox<Db> {
         let action = format!("resend outbox messages ({filter})");
         let summary =
             |report: &ResendReport| format!("{} queued{}", report.messages, report.omissions());
-        self.admin.audited(by, action, work, summary).await
+        self.admin.audited(action, work, summary).await
     }
 
     /// Stops [resending](Self::resend) to one destination or to all, and returns how many messages were left.
     ///
     /// They count as sent again, even if their resend was dead-lettered. Those that a relay is already sending may
-    /// still arrive. `by` is the operator's name for the audit log.
+    /// still arrive.
     ///
     /// # Errors
     ///
@@ -323,11 +337,10 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # Cancel safety
     ///
     /// If you drop the future, some messages may still be resent. Call it again to stop the rest.
-    pub async fn cancel_resend(
-        &self,
-        destination: Option<&str>,
-        by: &str,
-    ) -> Result<u64, AdminError> {
+    pub async fn cancel_resend(&self, destination: Option<&str>) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             let mut canceled = 0;
             for state in [OutboxState::Resending, OutboxState::Dead] {
@@ -347,7 +360,7 @@ impl<Db: InboxDatabase> Outbox<Db> {
             destination.unwrap_or("all destinations")
         );
         self.admin
-            .audited(by, action, work, |count| format!("{count} canceled"))
+            .audited(action, work, |count| format!("{count} canceled"))
             .await
     }
 
@@ -356,8 +369,6 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// `name` is the [broker name](inbox_core::adapter::Publisher::broker_name) from the error of `build()`. Earlier
     /// names stay accepted, so you can roll back. **Any running relay may send any message**, so do not accept the
     /// broker of another service. Returns `false` if the name was already accepted.
-    ///
-    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -369,10 +380,13 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.outbox().accept_broker("rabbitmq:rabbit.internal:5672", "ada").await?;
+    /// admin.as_operator("ada").outbox().accept_broker("rabbitmq:rabbit.internal:5672").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn accept_broker(&self, name: &str, by: &str) -> Result<bool, AdminError> {
+    pub async fn accept_broker(&self, name: &str) -> Result<bool, AdminError>
+    where
+        R: CanChange,
+    {
         check_text("broker name", name, FailureText::MAX_BYTES)?;
         let work = self.admin.write(SUBJECT, move |session, _| {
             Box::pin(async move {
@@ -390,13 +404,11 @@ impl<Db: InboxDatabase> Outbox<Db> {
         });
         let action = format!("accept the broker `{name}` for the outbox");
         self.admin
-            .audited(by, action, work, |_| "accepted".to_owned())
+            .audited(action, work, |_| "accepted".to_owned())
             .await
     }
 
     /// Lets the retention of sent messages become shorter, as [`Admin::reset_retention`] does for a consumer.
-    ///
-    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -408,16 +420,19 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.outbox().reset_retention("ada").await?;
+    /// admin.as_operator("ada").outbox().reset_retention().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reset_retention(&self, by: &str) -> Result<(), AdminError> {
+    pub async fn reset_retention(&self) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let work = self.admin.write(SUBJECT, |session, _| {
             Box::pin(async move { session.relay().reset_retention().await })
         });
         let action = "reset the retention of the outbox".to_owned();
         self.admin
-            .audited(by, action, work, |()| "done".to_owned())
+            .audited(action, work, |()| "done".to_owned())
             .await
     }
 
@@ -425,8 +440,6 @@ impl<Db: InboxDatabase> Outbox<Db> {
     ///
     /// Relays still wait for the standbys of every consumer.
     ///
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns an error if a statement fails.
@@ -437,16 +450,19 @@ impl<Db: InboxDatabase> Outbox<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.outbox().reset_durability("ada").await?;
+    /// admin.as_operator("ada").outbox().reset_durability().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reset_durability(&self, by: &str) -> Result<(), AdminError> {
+    pub async fn reset_durability(&self) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let work = self.admin.write(SUBJECT, |session, _| {
             Box::pin(async move { session.relay().reset_standbys().await })
         });
         let action = "reset the durability of the outbox".to_owned();
         self.admin
-            .audited(by, action, work, |()| "done".to_owned())
+            .audited(action, work, |()| "done".to_owned())
             .await
     }
 

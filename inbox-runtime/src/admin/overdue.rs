@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, Role};
 use crate::db::{Destinations, InboxDatabase, Obstacle, WaitingDetails, WaitingState};
 use crate::observe::{Alert, AlertKind};
 use crate::reports::documents::ProcessReport;
@@ -12,7 +12,7 @@ use crate::wording::{excerpt, span};
 /// The age at which a transaction's snapshot is worth naming, unless a consumer's threshold is lower.
 const OLD_SNAPSHOT: Duration = Duration::from_mins(1);
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Also names the database sessions that are in the way of the consumers that are overdue or behind.
     pub(super) async fn explain_overdue(
         &self,

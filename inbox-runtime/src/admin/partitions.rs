@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::__internal::MAX_CREATED_AHEAD;
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CanChange, Role};
 use crate::db::{InboxDatabase, Partition, Session, period_start};
 use crate::maintenance::partitions;
 
@@ -13,7 +13,7 @@ const MAX_AHEAD: Duration = Duration::from_hours(366 * 24);
 /// How far the clock of a running inbox may be ahead of this process and the database.
 const CLOCK_MARGIN: Duration = Duration::from_hours(1);
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns the [partitions](crate::config::Retention::partitioned) of all consumers, sorted by consumer and time.
     ///
     /// # Errors
@@ -38,7 +38,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Creates the missing partitions of all partitioned consumers up to `ahead` from now, and returns how many.
     ///
     /// A running inbox does this itself if its role owns the tables. Otherwise, call this method and
-    /// [`purge`](Self::purge) regularly as the owner. `by` is the operator's name for the audit log.
+    /// [`purge`](Self::purge) regularly as the owner.
     ///
     /// # Errors
     ///
@@ -53,10 +53,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// ```no_run
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
-    /// admin.create_partitions(std::time::Duration::from_hours(7 * 24), "cron").await?;
+    /// admin.as_operator("cron").create_partitions(std::time::Duration::from_hours(7 * 24)).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn create_partitions(&self, ahead: Duration, by: &str) -> Result<u64, AdminError> {
+    pub async fn create_partitions(&self, ahead: Duration) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
         if ahead > MAX_AHEAD {
             return Err(AdminError::TooFarAhead { ahead });
         }
@@ -71,7 +74,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             Ok(created)
         };
         let action = "create partitions".to_owned();
-        self.audited(by, action, work, |count| format!("{count} created"))
+        self.audited(action, work, |count| format!("{count} created"))
             .await
     }
 
@@ -82,8 +85,6 @@ impl<Db: InboxDatabase> Admin<Db> {
     ///
     /// **First stop every instance whose handlers have no `created_at`.** It would not see the partitioned claims, and
     /// could apply a message twice. Such a version can no longer start afterward, and the move cannot be undone.
-    ///
-    /// `by` is the operator's name for the audit log.
     ///
     /// # Errors
     ///
@@ -96,14 +97,13 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// ```no_run
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
-    /// let from = admin.start_partitioning("billing", "ada").await?;
+    /// let from = admin.as_operator("ada").start_partitioning("billing").await?;
     /// # Ok(()) }
     /// ```
-    pub async fn start_partitioning(
-        &self,
-        consumer: &str,
-        by: &str,
-    ) -> Result<SystemTime, AdminError> {
+    pub async fn start_partitioning(&self, consumer: &str) -> Result<SystemTime, AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             self.check_consumer(consumer).await?;
             let starting = self.write("the consumer", |session, _| {
@@ -113,7 +113,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             starting.await?.ok_or(AdminError::NotPartitioned { name })
         };
         let action = format!("start partitioning consumer `{consumer}`");
-        self.audited(by, action, work, |_| "done".to_owned()).await
+        self.audited(action, work, |_| "done".to_owned()).await
     }
 }
 

@@ -8,7 +8,8 @@ use inbox_core::schema::Tables;
 use sqlx::Pool;
 
 use super::{
-    Admin, AdminError, DeadLetterEntry, Filter, OutboxState, Period, Reassignment, RerunRequest,
+    Admin, AdminError, DeadLetterEntry, Filter, Operator, OutboxState, Period, Reassignment,
+    RerunRequest, Role,
 };
 use crate::db::InboxDatabase;
 
@@ -18,73 +19,107 @@ pub(crate) fn call_all<'a, Db: InboxDatabase>(
     change: &'a Reassignment,
 ) -> BoxFuture<'a, Result<(), AdminError>> {
     async move {
-        let (tables, filter, text, id) = (&Tables::default(), &Filter::new(), "", 0_i64);
+        let tables = &Tables::default();
         Admin::check(&pool, tables).await?;
         let admin = Admin::open(pool, tables).await?;
-        admin.accept_ids(text, text, text).await?;
-        admin.accept_lost_partitions(text, None, text).await?;
-        admin.audit_log(0).await?;
-        admin.clear_missed(text, text).await?;
-        admin.close_breaker(text, text).await?;
-        admin.consumers().await?;
-        admin.count_erasable(filter).await?;
-        admin.count_expired(filter).await?;
-        admin.create_partitions(Duration::ZERO, text).await?;
-        admin.erase(filter, text).await?;
-        admin.find(filter).await?;
-        admin.history(text, Period::Hour).await?;
-        admin.installation().await?;
-        admin.partitions().await?;
-        admin.pause(text, text).await?;
-        admin.purge(filter, text, drop).await?;
-        admin.reset_durability(text, text).await?;
-        admin.reset_retention(text, text).await?;
-        admin.resume(text, text).await?;
-        admin.start_partitioning(text, text).await?;
-        admin.status().await?;
-        admin.stopped_by_pausing(text).await?;
-
-        let letters = admin.dead_letters();
-        letters.cause_text(filter).await?;
-        letters.causes(filter).await?;
-        letters.discard(id, text).await?;
-        letters.discard_all(filter, text, drop).await?;
-        letters.entry(id).await?;
-        letters.force_replay(id, text).await?;
-        letters.force_replay_all(filter, text, drop).await?;
-        letters.forget(id, text).await?;
-        letters.forget_all(filter, text, drop).await?;
-        letters.is_processed(entry).await?;
-        letters.replay(id, text).await?;
-        letters.replay_all(filter, text, drop).await?;
-
-        let (messages, request) = (admin.messages(), RerunRequest::new(text, text, text));
-        messages.count_processed(filter).await?;
-        messages.dead_letter(id, text).await?;
-        messages.processed(filter).await?;
-        messages.reassign(change, text).await?;
-        messages.rerun(filter, request, drop).await?;
-        messages.resume(id, text).await?;
-        messages.retry_now(filter, text, drop).await?;
-        messages.skip(id, text).await?;
-        messages.waiting(filter).await?;
-
-        let outbox = admin.outbox();
-        outbox.accept_broker(text, text).await?;
-        outbox.cancel_resend(None, text).await?;
-        outbox.count_unsent(text).await?;
-        outbox.discard(id, text).await?;
-        outbox.get(id).await?;
-        outbox.list(OutboxState::Dead, filter).await?;
-        outbox.redirect(text, text, text).await?;
-        outbox.resend(filter, text, drop).await?;
-        outbox.reset_durability(text).await?;
-        outbox.reset_retention(text).await?;
-        outbox.retry(id, text).await?;
-        outbox.retry_all(text).await?;
-        outbox.size().await?;
-        outbox.unsubscribe(text, text, None, text).await?;
-        Ok(())
+        let operator = admin.as_operator("");
+        read_all(&admin, entry).await?;
+        read_all(&operator, entry).await?;
+        change_all(&operator, change).await
     }
     .boxed()
+}
+
+async fn read_all<Db: InboxDatabase>(
+    admin: &Admin<Db, impl Role>,
+    entry: &DeadLetterEntry,
+) -> Result<(), AdminError> {
+    let (filter, text, id) = (&Filter::new(), "", 0_i64);
+    admin.audit_log(0).await?;
+    admin.consumers().await?;
+    admin.count_erasable(filter).await?;
+    admin.count_expired(filter).await?;
+    admin.find(filter).await?;
+    admin.history(text, Period::Hour).await?;
+    admin.installation().await?;
+    admin.partitions().await?;
+    admin.status().await?;
+    admin.stopped_by_pausing(text).await?;
+    admin.table_stats().await?;
+
+    let letters = admin.dead_letters();
+    letters.cause_text(filter).await?;
+    letters.causes(filter).await?;
+    letters.count(filter).await?;
+    letters.entry(id).await?;
+    letters.get(id).await?;
+    letters.is_processed(entry).await?;
+    letters.list(filter).await?;
+
+    let messages = admin.messages();
+    messages.blocked_by(id).await?;
+    messages.count_delayed(filter).await?;
+    messages.count_processed(filter).await?;
+    messages.get(id).await?;
+    messages.processed(filter).await?;
+    messages.waiting(filter).await?;
+
+    let outbox = admin.outbox();
+    outbox.count_sent(filter).await?;
+    outbox.count_unsent(text).await?;
+    outbox.get(id).await?;
+    outbox.list(OutboxState::Dead, filter).await?;
+    outbox.size().await?;
+    Ok(())
+}
+
+async fn change_all<Db: InboxDatabase>(
+    admin: &Admin<Db, Operator>,
+    change: &Reassignment,
+) -> Result<(), AdminError> {
+    let (filter, text, id) = (&Filter::new(), "", 0_i64);
+    let request = RerunRequest::new(text, text);
+    admin.accept_ids(text, text).await?;
+    admin.accept_lost_partitions(text, None).await?;
+    admin.clear_missed(text).await?;
+    admin.close_breaker(text).await?;
+    admin.create_partitions(Duration::ZERO).await?;
+    admin.erase(filter).await?;
+    admin.pause(text).await?;
+    admin.purge(filter, drop).await?;
+    admin.reset_durability(text).await?;
+    admin.reset_retention(text).await?;
+    admin.resume(text).await?;
+    admin.start_partitioning(text).await?;
+
+    let letters = admin.dead_letters();
+    letters.discard(id).await?;
+    letters.discard_all(filter, drop).await?;
+    letters.force_replay(id).await?;
+    letters.force_replay_all(filter, drop).await?;
+    letters.forget(id).await?;
+    letters.forget_all(filter, drop).await?;
+    letters.replay(id).await?;
+    letters.replay_all(filter, drop).await?;
+
+    let messages = admin.messages();
+    messages.dead_letter(id).await?;
+    messages.reassign(change).await?;
+    messages.rerun(filter, request, drop).await?;
+    messages.resume(id).await?;
+    messages.retry_now(filter, drop).await?;
+    messages.skip(id).await?;
+
+    let outbox = admin.outbox();
+    outbox.accept_broker(text).await?;
+    outbox.cancel_resend(None).await?;
+    outbox.discard(id).await?;
+    outbox.redirect(text, text).await?;
+    outbox.resend(filter, drop).await?;
+    outbox.reset_durability().await?;
+    outbox.reset_retention().await?;
+    outbox.retry(id).await?;
+    outbox.retry_all().await?;
+    outbox.unsubscribe(text, text, None).await?;
+    Ok(())
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::validate::{check_filter, check_names_consumers};
-use super::{Admin, AdminError, Filter, Progress};
+use super::{Admin, AdminError, CanChange, Filter, Progress, Role};
 use crate::connection::{ConnectionGuard, with_timeout};
 use crate::db::{Expiry, InboxDatabase, StatisticsRows, oldest_rows, read_expiries};
 use crate::maintenance::partitions;
@@ -36,7 +36,7 @@ pub struct Expired {
     pub is_capped: bool,
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Counts the rows that a [`purge`](Self::purge) would delete. The filter supports `consumer`.
     ///
     /// # Errors
@@ -99,16 +99,19 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// let deleted = admin.purge(&Filter::new().consumer("billing"), "ada", |progress| println!("{progress}")).await?;
+    /// let operator = admin.as_operator("ada");
+    /// let deleted = operator.purge(&Filter::new().consumer("billing"), |progress| println!("{progress}")).await?;
     /// println!("deleted {deleted} rows");
     /// # Ok(()) }
     /// ```
     pub async fn purge(
         &self,
         filter: &Filter,
-        by: &str,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<u64, AdminError> {
+    ) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
         check_names_consumers(filter)?;
         let work = async {
             let (policy, total, mut removed) = (
@@ -150,7 +153,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             Ok(removed)
         };
         let action = format!("purge expired rows ({filter})");
-        self.audited(by, action, work, |count| format!("{count} deleted"))
+        self.audited(action, work, |count| format!("{count} deleted"))
             .await
     }
 

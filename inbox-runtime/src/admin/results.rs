@@ -50,7 +50,7 @@ impl<T> Page<T> {
 /// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// let show = |progress: Progress| println!("{} of {}", progress.done, progress.total);
-/// admin.dead_letters().replay_all(&Filter::new().consumer("billing"), "ada", show).await?;
+/// admin.as_operator("ada").dead_letters().replay_all(&Filter::new().consumer("billing"), show).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,8 @@ impl fmt::Display for Progress {
 /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
 /// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// let report = admin.dead_letters().replay_all(&Filter::new().consumer("billing"), "ada", |_| {}).await?;
+/// let operator = admin.as_operator("ada");
+/// let report = operator.dead_letters().replay_all(&Filter::new().consumer("billing"), |_| {}).await?;
 /// for (id, error) in report.errors {
 ///     println!("dead letter {id} was not replayed: {error}");
 /// }

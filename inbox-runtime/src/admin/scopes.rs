@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Admin, AdminError, Filter};
+use super::{Admin, AdminError, Filter, Role};
 use crate::db::{InboxDatabase, existing_ids};
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns a filter that also selects each of its ids in every scope.
     pub(super) async fn in_every_scope(&self, filter: &Filter) -> Result<Filter, AdminError> {
         let scopes = self.scopes(filter).await?;

@@ -7,7 +7,9 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
-use super::{Admin, AdminError, CatchUp, ConsumerState, ConsumerStatus, SourceStatus, TableStats};
+use super::{
+    Admin, AdminError, CatchUp, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats,
+};
 use crate::db::{ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
 use crate::observe::{Alert, AlertKind, IgnoredMessages};
 use crate::reports::documents::{ProcessReport, TablesReport};
@@ -129,7 +131,7 @@ pub enum ProcessState {
     Silent,
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns the alerts, backlog and recent activity of all processes.
     ///
     /// One running process counts the rows for all readers, every [report](crate::InboxBuilder::report_interval), or up
@@ -300,7 +302,7 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// if admin.stopped_by_pausing("billing").await?.is_empty() {
-    ///     admin.pause("billing", "ada").await?;
+    ///     admin.as_operator("ada").pause("billing").await?;
     /// }
     /// # Ok(()) }
     /// ```
@@ -346,7 +348,7 @@ impl<Db: InboxDatabase> Admin<Db> {
         Ok(cache.insert(measured).clone())
     }
 
-    pub(super) async fn latest_report<R: Report + Default + Send>(&self) -> Result<R, AdminError> {
+    pub(super) async fn latest_report<T: Report + Default + Send>(&self) -> Result<T, AdminError> {
         self.read(|conn, statements| {
             Box::pin(async move { ReportRows::<Db>::new(conn, *statements).latest().await })
         })
@@ -354,10 +356,10 @@ impl<Db: InboxDatabase> Admin<Db> {
     }
 
     /// Returns the latest reports of one kind, newest first.
-    pub(super) async fn reports<R: Report + Send>(
+    pub(super) async fn reports<T: Report + Send>(
         &self,
         limit: u32,
-    ) -> Result<Vec<Timestamped<R>>, AdminError> {
+    ) -> Result<Vec<Timestamped<T>>, AdminError> {
         self.read(|conn, statements| {
             Box::pin(async move { ReportRows::<Db>::new(conn, *statements).all(limit).await })
         })

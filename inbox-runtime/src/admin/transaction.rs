@@ -13,7 +13,7 @@ use sqlx::Pool;
 use tokio::time::{Instant, sleep};
 
 use super::handle::CLAIM_TIMEOUT;
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, Role};
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::db::{InboxDatabase, Session, SessionConfig, StoredRows};
@@ -32,7 +32,7 @@ const MIN_TRIES: u32 = 3;
 type Callback<'a, Db, T> =
     Arc<dyn for<'s> Fn(&'s mut Session<Db>, &'s &'a ()) -> BoxFuture<'s, T> + Send + Sync + 'a>;
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     pub(super) fn statements(&self) -> &Db::Statements {
         self.session_config.statements()
     }

@@ -1,6 +1,6 @@
 //! Adds the error of one of their rows to the alerts for dead letters, blocked keys and the outbox.
 
-use super::{Admin, AdminError, Filter};
+use super::{Admin, AdminError, Filter, Role};
 use crate::db::{
     DeadLetterRows, InboxDatabase, OutboxEntry, OutboxRows, OutboxState, RowCounts, Tally,
 };
@@ -8,7 +8,7 @@ use crate::observe::{Alert, AlertKind, outbox_problems};
 use crate::reports::verdict::Facts;
 use crate::wording::{excerpt, number};
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     pub(super) async fn explain_dead_letters(
         &self,
         alerts: &mut [Alert],

@@ -2,7 +2,7 @@
 
 use inbox_runtime::BoxError;
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::admin::Admin;
+use inbox_runtime::admin::{Admin, Operator};
 use inbox_runtime::monitor::{Alert, AlertKind};
 use inbox_runtime::schema::Tables;
 use sqlx::Sqlite;
@@ -17,7 +17,7 @@ use crate::rig::{Rig, Setup};
 /// An application that has processed `m-1`, and its operator.
 struct Watched<R> {
     app: Fixture<R>,
-    admin: Admin<Sqlite>,
+    admin: Admin<Sqlite, Operator>,
 }
 
 impl<R: Rig> Watched<R> {
@@ -26,7 +26,9 @@ impl<R: Rig> Watched<R> {
         app.publish(["m-1"]).await?;
         let (running, record) = app.run().await?;
         app.until_each_acked(&record, &["m-1"]).await?;
-        let admin = Admin::open(app.ledger.pool.clone(), &Tables::default()).await?;
+        let admin = Admin::open(app.ledger.pool.clone(), &Tables::default())
+            .await?
+            .as_operator("conformance");
         Ok((Self { app, admin }, running, record))
     }
 
@@ -45,7 +47,7 @@ impl<R: Rig> Watched<R> {
         let alerts = self.alerts().await?;
         ensure_eq!(alerts.len(), 1, "alerts");
         let source = alerts[0].subject.source.as_deref().unwrap_or_default();
-        self.admin.clear_missed(source, "conformance").await?;
+        self.admin.clear_missed(source).await?;
         Ok(())
     }
 }
@@ -89,7 +91,7 @@ pub(crate) async fn idle<R: Rig>() -> Checked {
 pub(crate) async fn paused<R: Rig>() -> Checked {
     let (watched, running, record) = Watched::<R>::start().await?;
     let (app, admin) = (&watched.app, &watched.admin);
-    admin.pause("billing", "conformance").await?;
+    admin.pause("billing").await?;
     let stopped = async || {
         Ok(record
             .events()
@@ -102,7 +104,7 @@ pub(crate) async fn paused<R: Rig>() -> Checked {
     app.queue.rig.trim().await?;
     watched.until_raised().await?;
     watched.clear_the_only_alert().await?;
-    admin.resume("billing", "conformance").await?;
+    admin.resume("billing").await?;
     app.until_each_acked(&record, &["m-2"]).await?;
     app.stop(running).await?;
     ensure_eq!(watched.alerts().await?.len(), 0, "alerts after the pause");

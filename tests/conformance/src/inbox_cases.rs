@@ -238,10 +238,12 @@ pub(crate) async fn paused<R: Rig>() -> Checked {
     let ids = numbered("m", 10);
     let (before, during) = ids.split_at(5);
     let (running, record) = app.run().await?;
-    let admin = Admin::open(app.ledger.pool.clone(), &Tables::default()).await?;
+    let admin = Admin::open(app.ledger.pool.clone(), &Tables::default())
+        .await?
+        .as_operator("conformance");
     app.publish(before).await?;
     app.until_each_acked(&record, before).await?;
-    admin.pause("billing", "conformance").await?;
+    admin.pause("billing").await?;
     let stopped = async || {
         Ok(record
             .events()
@@ -252,7 +254,7 @@ pub(crate) async fn paused<R: Rig>() -> Checked {
     app.publish(during).await?;
     tokio::time::sleep(QUIET).await;
     ensure_eq!(app.ledger.rows().await?, 5, "rows during the pause");
-    admin.resume("billing", "conformance").await?;
+    admin.resume("billing").await?;
     app.until_each_acked(&record, &ids).await?;
     app.stop(running).await?;
     app.ensure_billed_once(ids).await

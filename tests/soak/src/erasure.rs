@@ -255,7 +255,7 @@ async fn restore_database(pair: &mut Pair, queue: &Queue) -> Result<i64, String>
 
 async fn resend(pair: &Pair) -> Result<(), String> {
     let outbox = pair.orders.admin().await.outbox();
-    let resent = outbox.resend(&Filter::new(), "soak", drop).await;
+    let resent = outbox.resend(&Filter::new(), drop).await;
     resent
         .map(drop)
         .map_err(|error| format!("the resend failed: {error}"))

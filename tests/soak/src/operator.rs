@@ -9,7 +9,7 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use inbox_guarantees::{Sandbox, TestDatabase, eventually};
 use inbox_runtime::admin::{
-    Admin, AdminError, DeadLetterEntry, Filter, RecordKind, ReplayOutcome, WaitingState,
+    self, Admin, AdminError, DeadLetterEntry, Filter, RecordKind, ReplayOutcome, WaitingState,
 };
 use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::TimeLimit;
@@ -56,7 +56,7 @@ const ACTIONS: [(Action, &str); 7] = [
 type Changed = Result<u64, AdminError>;
 
 pub(crate) struct Operator<'a, Db: TestDatabase> {
-    admin: Admin<Db>,
+    admin: Admin<Db, admin::Operator>,
     counts: &'a Counts,
 }
 
@@ -75,7 +75,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
             None => sandbox.another_pool(8).await,
         };
         let admin = Admin::open(pool, &Tables::default()).await;
-        let admin = admin.expect("the tables exist");
+        let admin = admin.expect("the tables exist").as_operator(BY);
         let nothing = ACTIONS.map(|(_, label)| (label.to_owned(), 0));
         counts.now().during_kills.extend(nothing);
         Self { admin, counts }
@@ -128,10 +128,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
     /// Purges until dropped. A purge takes a transaction for each consumer and table, which may outlast a short run.
     async fn keep_purging(&self) {
         loop {
-            let result = self
-                .admin
-                .purge(&Filter::new().all_consumers(), BY, drop)
-                .await;
+            let result = self.admin.purge(&Filter::new().all_consumers(), drop).await;
             self.counts.now().purges += usize::from(result.is_ok());
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -176,7 +173,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let Some(letter) = self.dead_letter(rng).await? else {
             return Ok(0);
         };
-        let outcome = self.admin.dead_letters().replay(letter.id, BY).await?;
+        let outcome = self.admin.dead_letters().replay(letter.id).await?;
         Ok((outcome == ReplayOutcome::Queued).into())
     }
 
@@ -189,7 +186,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
             return Ok(0);
         };
         let group = Filter::new().all_consumers().cause(cause.id);
-        Ok(letters.replay_all(&group, BY, drop).await?.changed)
+        Ok(letters.replay_all(&group, drop).await?.changed)
     }
 
     async fn discard(&self, rng: &mut Rng) -> Changed {
@@ -203,7 +200,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
             return Ok(0);
         };
         // The message is published again at the end, and must then have an outcome.
-        let result = self.admin.dead_letters().forget(id, BY).await;
+        let result = self.admin.dead_letters().forget(id).await;
         if may_have_committed(&result) {
             let key = (consumer.unwrap_or_default(), name);
             self.counts.now().discarded.insert(key);
@@ -225,9 +222,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let Some(entry) = rng.choice(&waiting[waiting.len() / 2..]) else {
             return Ok(0);
         };
-        messages
-            .retry_now(&Filter::new().id(entry.id), BY, drop)
-            .await
+        messages.retry_now(&Filter::new().id(entry.id), drop).await
     }
 
     async fn cancel(&self, rng: &mut Rng) -> Changed {
@@ -235,7 +230,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let Some(entry) = rng.choice(messages.waiting(&Filter::new()).await?) else {
             return Ok(0);
         };
-        let result = messages.dead_letter(entry.id, BY).await;
+        let result = messages.dead_letter(entry.id).await;
         if may_have_committed(&result)
             && let Some(message_id) = entry.message_id
         {
@@ -248,10 +243,10 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
     async fn pause(&self, rng: &mut Rng) -> Changed {
         let consumer = rng.choice(Vec::from_iter(consumers()));
         let consumer = consumer.expect("there are consumers");
-        let result = self.admin.pause(consumer, BY).await;
+        let result = self.admin.pause(consumer).await;
         if may_have_committed(&result) {
             tokio::time::sleep(Duration::from_millis(rng.u64(200..1_500))).await;
-            let resume = || async { self.admin.resume(consumer, BY).await.is_ok() };
+            let resume = || async { self.admin.resume(consumer).await.is_ok() };
             eventually("the consumer is resumed", resume).await;
         }
         result.map(u64::from)
@@ -266,7 +261,7 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let message = Filter::new()
             .all_consumers()
             .message_ids([&entry.message_id]);
-        let rows = self.admin.erase(&message, BY).await?;
+        let rows = self.admin.erase(&message).await?;
         let mut found = self.admin.find(&message).await?;
         found.retain(|it| it.consumer.as_ref() == Some(&entry.consumer));
         let has_claim = found.iter().any(|it| it.kind == RecordKind::Processed);

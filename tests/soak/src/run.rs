@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::future::join_all;
 use inbox_guarantees::{Sandbox, environment};
-use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::admin::{self, Admin, Filter};
 use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::TimeLimit;
 use tokio::sync::watch;
@@ -61,7 +61,7 @@ pub(crate) struct Report {
 
 struct Run<Db: SoakDatabase> {
     sandbox: Sandbox<Db>,
-    admin: Admin<Db>,
+    admin: Admin<Db, admin::Operator>,
     producer: Producer,
     fleet: Fleet,
     counts: Arc<Counts>,
@@ -159,7 +159,7 @@ impl<Db: SoakDatabase> Run<Db> {
         let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await;
         Self {
             sandbox,
-            admin: admin.expect("the tables exist"),
+            admin: admin.expect("the tables exist").as_operator(BY),
             producer,
             fleet: Fleet::new(config, Arc::clone(counts), options.killers),
             counts: Arc::clone(counts),
@@ -192,14 +192,14 @@ impl<Db: SoakDatabase> Run<Db> {
         messages.extend(self.in_the_world(options).await);
         std::fs::remove_file(outage_file).expect("failed to end the outage");
         self.admin
-            .purge(&Filter::new().all_consumers(), BY, drop)
+            .purge(&Filter::new().all_consumers(), drop)
             .await
             .expect("the purge failed");
         // After a long outage, the next attempt may be minutes away.
         let retried = self
             .admin
             .messages()
-            .retry_now(&Filter::new().all_consumers(), BY, drop)
+            .retry_now(&Filter::new().all_consumers(), drop)
             .await;
         retried.expect("the delays can be ended");
         let (mut verdict, ()) = tokio::join!(self.drain(&messages), chain.drain());

@@ -82,16 +82,16 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
         }
         let admin = Admin::open(self.sandbox.pool.clone(), &Tables::default()).await;
         let (admin, all) = (
-            admin.expect("the tables exist"),
+            admin.expect("the tables exist").as_operator(BY),
             Filter::new().all_consumers(),
         );
-        let retried = admin.messages().retry_now(&all, BY, drop).await;
+        let retried = admin.messages().retry_now(&all, drop).await;
         retried.expect("the delays can be ended");
         let outbox = admin.outbox();
         let waiting = outbox.list(OutboxState::Deferred, &all.limit(1000)).await;
         for entry in waiting.expect("the outbox can be listed").entries {
             // This fails for a message that is only waiting behind another one.
-            let _ = outbox.retry(entry.id, BY).await;
+            let _ = outbox.retry(entry.id).await;
         }
     }
 

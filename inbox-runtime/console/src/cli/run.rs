@@ -539,7 +539,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             bar.set_length(progress.total);
             bar.set_position(progress.done);
         };
-        let outcome = action.run(admin, &by, show_progress).await;
+        let outcome = action.run(&admin.as_operator(&by), show_progress).await;
         bar.finish_and_clear();
         let outcome = outcome?;
         output.print(&format!("Done: {}.", format::line(&outcome.text)));

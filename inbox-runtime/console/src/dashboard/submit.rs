@@ -83,8 +83,8 @@ pub(super) async fn change<Db: InboxDatabase>(
         back = back.without("id");
     }
     // Spawn a task, so that the action is not canceled if the browser disconnects.
-    let admin = admin.clone();
-    let running = tokio::spawn(async move { action.run(&admin, &by, |_| ()).await });
+    let operator = admin.as_operator(&by);
+    let running = tokio::spawn(async move { action.run(&operator, |_| ()).await });
     if let Ok(Ok(outcome)) = tokio::time::timeout(MAX_WAIT, running).await {
         let outcome = outcome?;
         if !outcome.errors.is_empty() {

@@ -161,7 +161,7 @@ on_each_database_tiered!(
         let id = incident
             .id("inbox_messages WHERE message_id = 'ok-4'")
             .await;
-        admin.messages().dead_letter(id, "ada").await.unwrap();
+        admin.messages().dead_letter(id).await.unwrap();
         until_listed(&incident.sandbox, 0, AlertKind::MessageBlocking).await;
         incident.running.stop().await;
     }
@@ -426,8 +426,8 @@ mod slow {
     async fn entries_that_are_trimmed_during_a_pause_raise_an_alert() {
         let (sandbox, stream) = tokio::join!(Postgres::fresh(10), TestStream::new());
         let service = || billing(&sandbox.pool, stream.source());
-        let admin = service().build().await.unwrap().admin();
-        admin.pause("billing", "ada").await.unwrap();
+        let admin = service().build().await.unwrap().admin().as_operator("ada");
+        admin.pause("billing").await.unwrap();
         let running = service().start().await;
         stream.run("XGROUP SETID $key $group 0 ENTRIESREAD 0").await;
         stream.publish(&["m-1", "m-2", "m-3"]).await;

@@ -361,7 +361,11 @@ mod slow {
         browser.click("Overview", "").await;
         browser.sees("replay dead letter").await;
         let admin = incident.sandbox.admin().await;
-        admin.close_breaker("billing", "grace").await.unwrap();
+        admin
+            .as_operator("grace")
+            .close_breaker("billing")
+            .await
+            .unwrap();
         browser.sees("grace").await;
 
         // The remaining actions must work without JavaScript.

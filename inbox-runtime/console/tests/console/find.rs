@@ -174,7 +174,7 @@ on_each_database_tiered!(
             .state(Arc::clone(&calls))
             .poll_interval(Duration::from_millis(50));
         let service = service.build().await.unwrap();
-        let admin = service.admin();
+        let admin = service.admin().as_operator("ada");
         let incident = Incident {
             sandbox,
             world,
@@ -227,7 +227,7 @@ on_each_database_tiered!(
             ]
         );
         assert!(matches!(
-            admin.erase(&Filter::new().all_consumers(), "ada").await,
+            admin.erase(&Filter::new().all_consumers()).await,
             Err(AdminError::EmptyFilter)
         ));
 
@@ -285,7 +285,7 @@ on_each_database_tiered!(
 
         let replay = admin
             .dead_letters()
-            .force_replay(incident.id("inbox_dead_letters").await, "ada")
+            .force_replay(incident.id("inbox_dead_letters").await)
             .await;
         assert!(
             matches!(replay, Err(AdminError::Erased { .. })),
@@ -418,7 +418,10 @@ async fn only_one_of_a_concurrent_erasure_and_rerun_succeeds() {
         .await;
     incident.running.stop().await;
     let pool = &incident.sandbox.pool;
-    let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
+    let admin = Admin::open(pool.clone(), &Tables::default())
+        .await
+        .unwrap()
+        .as_operator("ada");
     // The winner's change commits once the loser waits for it.
     let winner = async |update: &'static str| {
         let mut tx = pool.begin().await.unwrap();
@@ -434,7 +437,7 @@ async fn only_one_of_a_concurrent_erasure_and_rerun_succeeds() {
 
     let rerun =
         winner("UPDATE inbox_messages SET status = 'pending' WHERE message_id = 'ok-8'").await;
-    let (erased, ()) = tokio::join!(admin.erase(&first, "ada"), commit(rerun));
+    let (erased, ()) = tokio::join!(admin.erase(&first), commit(rerun));
     assert!(
         matches!(erased, Err(AdminError::Unfinished { .. })),
         "{erased:?}"
@@ -444,7 +447,7 @@ async fn only_one_of_a_concurrent_erasure_and_rerun_succeeds() {
 
     let erase =
         winner("UPDATE inbox_messages SET erased_at = stored_at WHERE message_id = 'ok-9'").await;
-    let (messages, request) = (admin.messages(), RerunRequest::new("1", "ada", "vat"));
+    let (messages, request) = (admin.messages(), RerunRequest::new("1", "vat"));
     let (report, ()) = tokio::join!(messages.rerun(&second, request, |_| ()), commit(erase));
     assert_eq!(report.unwrap().queued, 0);
     assert_eq!(

@@ -374,7 +374,7 @@ async fn a_message_that_is_leased_at_the_same_time_is_not_dead_lettered() {
     let mut worker = sandbox.pool.begin().await.unwrap();
     let lease = sqlx::query("UPDATE inbox_messages SET status = 'processing' WHERE id = $1");
     lease.bind(id).execute(&mut *worker).await.unwrap();
-    let operator = tokio::spawn(async move { admin.messages().dead_letter(id, "ada").await });
+    let operator = tokio::spawn(async move { admin.messages().dead_letter(id).await });
     Postgres::until_one_waits(&sandbox.pool).await;
     worker.commit().await.unwrap();
     let result = operator.await.unwrap();

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::change::{Force, Record, can_join, subject};
 use super::handle::{DeadLetters, ReplayOutcome};
-use crate::admin::{AdminError, BulkReport, Filter, Progress};
+use crate::admin::{AdminError, BulkReport, CanChange, Filter, Progress};
 use crate::db::{ClaimKey, DeadLetterEntry, DeadLetterReason, InboxDatabase, Session};
 
 const PAGE_SIZE: u32 = 1_000;
@@ -25,10 +25,9 @@ pub(super) enum Change {
 }
 
 /// One run of a bulk action.
-struct Bulk<'a, Db: InboxDatabase> {
-    letters: &'a DeadLetters<Db>,
+struct Bulk<'a, Db: InboxDatabase, R: CanChange> {
+    letters: &'a DeadLetters<Db, R>,
     change: Change,
-    by: &'a str,
     session: Option<Session<Db>>,
     group_size: usize,
     report: BulkReport,
@@ -36,13 +35,12 @@ struct Bulk<'a, Db: InboxDatabase> {
     progress: &'a mut (dyn FnMut(Progress) + Send),
 }
 
-impl<Db: InboxDatabase> DeadLetters<Db> {
+impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
     /// Changes the dead letters that match now. Each consumer's are changed oldest first.
     pub(super) async fn change_all(
         &self,
         filter: &Filter,
         change: Change,
-        by: &str,
         progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<BulkReport, AdminError> {
         let Some(newest) = self.list(&filter.clone().limit(1)).await?.entries.pop() else {
@@ -51,7 +49,6 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         let mut bulk = Bulk {
             letters: self,
             change,
-            by,
             session: None,
             group_size: 1,
             report: BulkReport::default(),
@@ -64,7 +61,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     }
 }
 
-impl<Db: InboxDatabase> Bulk<'_, Db> {
+impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
     async fn change_pages(&mut self, filter: &Filter, newest: i64) -> Result<(), AdminError> {
         let mut filter = filter.clone().oldest_first().limit(PAGE_SIZE);
         loop {
@@ -140,7 +137,7 @@ impl<Db: InboxDatabase> Bulk<'_, Db> {
 
     /// Returns `false` if none of the dead letters was changed.
     async fn try_together(&mut self, group: &[DeadLetterEntry]) -> Result<bool, AdminError> {
-        let (letters, change, by) = (self.letters, self.change, self.by);
+        let (letters, change) = (self.letters, self.change);
         let changing = letters.admin.with_kept_session(
             &mut self.session,
             "a group of dead letters",
@@ -154,11 +151,11 @@ impl<Db: InboxDatabase> Bulk<'_, Db> {
                             } else {
                                 Force::No
                             };
-                            let replaying = letters.try_replay(session, group, by, force);
+                            let replaying = letters.try_replay(session, group, force);
                             replaying.await.map(|it| it == ReplayOutcome::Queued)
                         }
                         Change::Discard(record) => letters
-                            .try_discard(session, group, by, record)
+                            .try_discard(session, group, record)
                             .await
                             .and(Ok(true)),
                     };
@@ -175,7 +172,7 @@ impl<Db: InboxDatabase> Bulk<'_, Db> {
 
     /// Returns whether the dead letter was changed.
     async fn change_alone(&mut self, entry: &DeadLetterEntry) -> Result<bool, AdminError> {
-        let (letters, change, by) = (self.letters, self.change, self.by);
+        let (letters, change) = (self.letters, self.change);
         let (id, subject) = (entry.id.0, subject(entry.id.0));
         let changing =
             letters
@@ -186,19 +183,12 @@ impl<Db: InboxDatabase> Bulk<'_, Db> {
                             Change::Replay(_) if is_late(entry) => Ok(false),
                             Change::Replay(force) => {
                                 let force = if may_force(entry) { force } else { Force::No };
-                                let outcome =
-                                    letters.find_and_replay(session, id, by, force).await?;
+                                let outcome = letters.find_and_replay(session, id, force).await?;
                                 Ok(outcome == ReplayOutcome::Queued)
                             }
                             Change::Discard(record) => {
                                 match letters
-                                    .find_and_discard(
-                                        session,
-                                        id,
-                                        by,
-                                        Some(entry.is_open()),
-                                        record,
-                                    )
+                                    .find_and_discard(session, id, Some(entry.is_open()), record)
                                     .await
                                 {
                                     // Forgetting a message deletes all of its records at once.

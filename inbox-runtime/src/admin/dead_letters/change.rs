@@ -6,9 +6,9 @@
 use inbox_core::Envelope;
 
 use super::handle::{DeadLetters, ReplayOutcome};
-use crate::admin::AdminError;
 use crate::admin::handle::CLAIM_TIMEOUT;
 use crate::admin::transaction::commit;
+use crate::admin::{AdminError, CanChange};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{
     Claim, ClaimKey, ClaimOutcome, Claims, ConsumerRow, DeadLetterEntry, DeadLetterReason,
@@ -47,16 +47,15 @@ impl Record {
     }
 }
 
-impl<Db: InboxDatabase> DeadLetters<Db> {
+impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
     pub(in crate::admin) async fn replay_one(
         &self,
         id: i64,
-        by: &str,
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
         self.admin
             .with_session(&subject(id), |session, _| {
-                Box::pin(self.find_and_replay(session, id, by, force))
+                Box::pin(self.find_and_replay(session, id, force))
             })
             .await
     }
@@ -64,13 +63,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     pub(super) async fn discard_one(
         &self,
         id: i64,
-        by: &str,
         was_open: Option<bool>,
         record: Record,
     ) -> Result<(), AdminError> {
         self.admin
             .with_session(&subject(id), |session, _| {
-                Box::pin(self.find_and_discard(session, id, by, was_open, record))
+                Box::pin(self.find_and_discard(session, id, was_open, record))
             })
             .await
     }
@@ -79,18 +77,16 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         session: &mut Session<Db>,
         id: i64,
-        by: &str,
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
         let entry = self.find(session, id).await?;
-        self.try_replay(session, &[entry], by, force).await
+        self.try_replay(session, &[entry], force).await
     }
 
     pub(super) async fn find_and_discard(
         &self,
         session: &mut Session<Db>,
         id: i64,
-        by: &str,
         was_open: Option<bool>,
         record: Record,
     ) -> Result<(), AdminError> {
@@ -99,7 +95,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         if was_open.is_some_and(|was_open| was_open != entry.is_open()) {
             return Err(AdminError::Changed { id });
         }
-        self.try_discard(session, &[entry], by, record).await
+        self.try_discard(session, &[entry], record).await
     }
 
     /// Holds the messages' claims until just before the commit. This keeps other copies from running in the meantime,
@@ -108,7 +104,6 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         session: &mut Session<Db>,
         entries: &[DeadLetterEntry],
-        by: &str,
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
         let key_of = |entry| match force {
@@ -140,6 +135,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             check_force(&locked, force)?;
             all_locked.push((locked, key_of(entry)));
         }
+        let by = self.admin.role.name();
         for (locked, key) in all_locked {
             if !queue(session, &locked, key, by, force).await? {
                 return Ok(ReplayOutcome::AlreadyQueued);
@@ -154,7 +150,6 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
         &self,
         session: &mut Session<Db>,
         entries: &[DeadLetterEntry],
-        by: &str,
         record: Record,
     ) -> Result<(), AdminError> {
         // After a replay, the attempt count belongs to the replayed message.
@@ -200,7 +195,11 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             }
         }
         commit(session, &subject_of(entries)).await?;
-        log(entries, by, "a dead letter was discarded");
+        log(
+            entries,
+            self.admin.role.name(),
+            "a dead letter was discarded",
+        );
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::admin::Admin;
+use crate::admin::{Admin, ReadOnly, Role};
 use crate::db::InboxDatabase;
 
 /// A handle for listing, replaying and discarding dead letters. Created by [`Admin::dead_letters`].
@@ -42,12 +42,12 @@ use crate::db::InboxDatabase;
 /// println!("{}: {}", letter.entry.reason, letter.entry.failure);
 ///
 /// // After fixing the cause:
-/// admin.dead_letters().replay(7, "ada").await?;
+/// admin.as_operator("ada").dead_letters().replay(7).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-pub struct DeadLetters<Db: InboxDatabase> {
-    pub(super) admin: Admin<Db>,
+pub struct DeadLetters<Db: InboxDatabase, R: Role = ReadOnly> {
+    pub(super) admin: Admin<Db, R>,
 }
 
 /// The result of replaying a dead letter.
@@ -58,7 +58,7 @@ pub struct DeadLetters<Db: InboxDatabase> {
 /// # use inbox_runtime::admin::{Admin, AdminError, ReplayOutcome};
 /// # use inbox_runtime::InboxDatabase;
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-/// if admin.dead_letters().replay(7, "ada").await? == ReplayOutcome::Duplicate {
+/// if admin.as_operator("ada").dead_letters().replay(7).await? == ReplayOutcome::Duplicate {
 ///     println!("the message was already processed");
 /// }
 /// # Ok(()) }

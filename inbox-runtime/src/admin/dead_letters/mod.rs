@@ -5,7 +5,7 @@ mod change;
 mod handle;
 
 use super::validate::{check_filter, check_names_consumers};
-use super::{Admin, AdminError, BulkReport, Filter, Page, Progress};
+use super::{Admin, AdminError, BulkReport, CanChange, Filter, Page, Progress, Role};
 use crate::db::{
     ClaimKey, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterId, DeadLetterRows,
     InboxDatabase, StatisticsRows,
@@ -30,17 +30,17 @@ const CONDITIONS: &[&str] = &[
     "as_of",
 ];
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns a handle that lists, replays and discards dead letters.
     #[must_use]
-    pub fn dead_letters(&self) -> DeadLetters<Db> {
+    pub fn dead_letters(&self) -> DeadLetters<Db, R> {
         DeadLetters {
             admin: self.clone(),
         }
     }
 }
 
-impl<Db: InboxDatabase> DeadLetters<Db> {
+impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// Returns one page of dead letters without their payloads, newest first.
     ///
     /// The filter also supports `oldest_first`, `after` and `limit`.
@@ -207,7 +207,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
     /// mode, the message runs before the other waiting messages with the same ordering key.
     ///
-    /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
+    /// `id` is the dead letter's id, not the message id.
     ///
     /// # Errors
     ///
@@ -221,17 +221,14 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// Returns [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns
     /// an error if the dead letter does not exist or a statement fails.
-    pub async fn replay(
-        &self,
-        id: impl Into<DeadLetterId>,
-        by: &str,
-    ) -> Result<ReplayOutcome, AdminError> {
+    pub async fn replay(&self, id: impl Into<DeadLetterId>) -> Result<ReplayOutcome, AdminError>
+    where
+        R: CanChange,
+    {
         let DeadLetterId(id) = id.into();
         let action = format!("replay dead letter {id}");
-        let work = self.replay_one(id, by, Force::No);
-        self.admin
-            .audited(by, action, work, ToString::to_string)
-            .await
+        let work = self.replay_one(id, Force::No);
+        self.admin.audited(action, work, ToString::to_string).await
     }
 
     /// [Replays](Self::replay) a dead letter, and runs the handler even if the id was processed.
@@ -248,7 +245,7 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// If the reason is `late` or `invalid_created_at`, this is no rerun, and outgoing ids stay the same. The handler
     /// runs unless a claim is found, but the claim of an earlier copy may have been purged or be in a partition.
     ///
-    /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
+    /// `id` is the dead letter's id, not the message id.
     ///
     /// # Errors
     ///
@@ -256,14 +253,14 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     pub async fn force_replay(
         &self,
         id: impl Into<DeadLetterId>,
-        by: &str,
-    ) -> Result<ReplayOutcome, AdminError> {
+    ) -> Result<ReplayOutcome, AdminError>
+    where
+        R: CanChange,
+    {
         let DeadLetterId(id) = id.into();
         let action = format!("force-replay dead letter {id}");
-        let work = self.replay_one(id, by, Force::Yes);
-        self.admin
-            .audited(by, action, work, ToString::to_string)
-            .await
+        let work = self.replay_one(id, Force::Yes);
+        self.admin.audited(action, work, ToString::to_string).await
     }
 
     /// Closes a dead letter without running its message, and deletes the payload, the headers and the attempt count.
@@ -275,15 +272,18 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     ///
     /// A replay that is already queued still runs. If the message was blocking an ordering key, the key is unblocked.
     ///
-    /// `id` is the dead letter's id, not the message id. `by` is the operator's name for the audit log.
+    /// `id` is the dead letter's id, not the message id.
     ///
     /// # Errors
     ///
     /// Returns [`AdminError::DeadLetterNotFound`] if the dead letter does not exist, [`AdminError::Changed`] if it is
     /// replayed or its message fails again during the call, or an error if a statement fails.
-    pub async fn discard(&self, id: impl Into<DeadLetterId>, by: &str) -> Result<(), AdminError> {
+    pub async fn discard(&self, id: impl Into<DeadLetterId>) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let DeadLetterId(id) = id.into();
-        self.discard_audited(id, by, Record::Keep).await
+        self.discard_audited(id, Record::Keep).await
     }
 
     /// [Discards](Self::discard) a dead letter without keeping a record, or deletes the record of an earlier discard.
@@ -301,21 +301,27 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.dead_letters().forget(7, "ada").await?;
+    /// admin.as_operator("ada").dead_letters().forget(7).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn forget(&self, id: impl Into<DeadLetterId>, by: &str) -> Result<(), AdminError> {
+    pub async fn forget(&self, id: impl Into<DeadLetterId>) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let DeadLetterId(id) = id.into();
-        self.discard_audited(id, by, Record::Forget).await
+        self.discard_audited(id, Record::Forget).await
     }
 
-    async fn discard_audited(&self, id: i64, by: &str, record: Record) -> Result<(), AdminError> {
+    async fn discard_audited(&self, id: i64, record: Record) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         // Read first: on SQLite, the audit entry waits for any transaction that is reopening this dead letter.
         let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
         let action = format!("{} dead letter {id}", record.verb());
-        let work = self.discard_one(id, by, was_open, record);
+        let work = self.discard_one(id, was_open, record);
         self.admin
-            .audited(by, action, work, |()| "deleted".to_owned())
+            .audited(action, work, |()| "deleted".to_owned())
             .await
     }
 
@@ -345,18 +351,20 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let billing = Filter::new().consumer("billing");
-    /// let report = admin.dead_letters().replay_all(&billing, "ada", |progress| println!("{progress}")).await?;
+    /// let operator = admin.as_operator("ada");
+    /// let report = operator.dead_letters().replay_all(&billing, |progress| println!("{progress}")).await?;
     /// println!("{report}"); // 12 changed, 0 skipped, 0 failed
     /// # Ok(()) }
     /// ```
     pub async fn replay_all(
         &self,
         filter: &Filter,
-        by: &str,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<BulkReport, AdminError> {
-        self.replay_matching(filter, by, &mut progress, Force::No)
-            .await
+    ) -> Result<BulkReport, AdminError>
+    where
+        R: CanChange,
+    {
+        self.replay_matching(filter, &mut progress, Force::No).await
     }
 
     /// Like [`replay_all`](Self::replay_all), but forces the open dead letters that have no consumer or no valid id.
@@ -374,26 +382,30 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>, checked: Filter) -> Result<(), AdminError> {
-    /// admin.dead_letters().force_replay_all(&checked, "ada", |_| {}).await?;
+    /// admin.as_operator("ada").dead_letters().force_replay_all(&checked, |_| {}).await?;
     /// # Ok(()) }
     /// ```
     pub async fn force_replay_all(
         &self,
         filter: &Filter,
-        by: &str,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<BulkReport, AdminError> {
-        self.replay_matching(filter, by, &mut progress, Force::Yes)
+    ) -> Result<BulkReport, AdminError>
+    where
+        R: CanChange,
+    {
+        self.replay_matching(filter, &mut progress, Force::Yes)
             .await
     }
 
     async fn replay_matching(
         &self,
         filter: &Filter,
-        by: &str,
         progress: &mut (dyn FnMut(Progress) + Send),
         force: Force,
-    ) -> Result<BulkReport, AdminError> {
+    ) -> Result<BulkReport, AdminError>
+    where
+        R: CanChange,
+    {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
@@ -401,10 +413,8 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
             Force::No => format!("replay dead letters ({filter})"),
             Force::Yes => format!("force-replay dead letters ({filter})"),
         };
-        let work = self.change_all(filter, Change::Replay(force), by, progress);
-        self.admin
-            .audited(by, action, work, ToString::to_string)
-            .await
+        let work = self.change_all(filter, Change::Replay(force), progress);
+        self.admin.audited(action, work, ToString::to_string).await
     }
 
     /// [Discards](Self::discard) all matching dead letters, each consumer's oldest first.
@@ -422,10 +432,12 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     pub async fn discard_all(
         &self,
         filter: &Filter,
-        by: &str,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<BulkReport, AdminError> {
-        self.discard_matching(filter, by, &mut progress, Record::Keep)
+    ) -> Result<BulkReport, AdminError>
+    where
+        R: CanChange,
+    {
+        self.discard_matching(filter, &mut progress, Record::Keep)
             .await
     }
 
@@ -442,33 +454,35 @@ impl<Db: InboxDatabase> DeadLetters<Db> {
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let discarded = Filter::new().consumer("billing").state(DeadLetterState::Discarded);
-    /// admin.dead_letters().forget_all(&discarded, "ada", |_| {}).await?;
+    /// admin.as_operator("ada").dead_letters().forget_all(&discarded, |_| {}).await?;
     /// # Ok(()) }
     /// ```
     pub async fn forget_all(
         &self,
         filter: &Filter,
-        by: &str,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<BulkReport, AdminError> {
-        self.discard_matching(filter, by, &mut progress, Record::Forget)
+    ) -> Result<BulkReport, AdminError>
+    where
+        R: CanChange,
+    {
+        self.discard_matching(filter, &mut progress, Record::Forget)
             .await
     }
 
     async fn discard_matching(
         &self,
         filter: &Filter,
-        by: &str,
         progress: &mut (dyn FnMut(Progress) + Send),
         record: Record,
-    ) -> Result<BulkReport, AdminError> {
+    ) -> Result<BulkReport, AdminError>
+    where
+        R: CanChange,
+    {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let action = format!("{} dead letters ({filter})", record.verb());
-        let work = self.change_all(filter, Change::Discard(record), by, progress);
-        self.admin
-            .audited(by, action, work, ToString::to_string)
-            .await
+        let work = self.change_all(filter, Change::Discard(record), progress);
+        self.admin.audited(action, work, ToString::to_string).await
     }
 }

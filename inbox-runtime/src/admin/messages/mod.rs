@@ -5,7 +5,7 @@ mod rerun;
 use super::dead_letters::Force;
 use super::transaction::{BATCH_PAUSE, commit};
 use super::validate::{check_filter, check_names_consumers};
-use super::{Admin, AdminError, Filter, Page, Progress, ReplayOutcome};
+use super::{Admin, AdminError, CanChange, Filter, Page, Progress, ReadOnly, ReplayOutcome, Role};
 use crate::db::{
     BlockedKey, InboxDatabase, ProcessedEntry, ReassignReport, Reassignment, Scan, WaitingDetails,
     WaitingEntry, WaitingId,
@@ -64,30 +64,31 @@ const PROCESSED: &[&str] = &[
 /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// use inbox_runtime::admin::Filter;
 ///
-/// for key in admin.messages().blocked(&Filter::new().consumer("billing")).await?.entries {
+/// let operator = admin.as_operator("ada");
+/// for key in operator.messages().blocked(&Filter::new().consumer("billing")).await?.entries {
 ///     println!("{} messages wait for {}", key.blocked_messages, key.ordering_key);
 ///     if !key.is_retrying {
-///         admin.messages().resume(key.head, "ada").await?;
+///         operator.messages().resume(key.head).await?;
 ///     }
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-pub struct Messages<Db: InboxDatabase> {
-    admin: Admin<Db>,
+pub struct Messages<Db: InboxDatabase, R: Role = ReadOnly> {
+    admin: Admin<Db, R>,
 }
 
-impl<Db: InboxDatabase> Admin<Db> {
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns a handle that manages waiting messages, blocked ordering keys and processed messages.
     #[must_use]
-    pub fn messages(&self) -> Messages<Db> {
+    pub fn messages(&self) -> Messages<Db, R> {
         Messages {
             admin: self.clone(),
         }
     }
 }
 
-impl<Db: InboxDatabase> Messages<Db> {
+impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     /// Lists waiting messages by consumer.
     ///
     /// The heads that [block](Self::blocked) their keys come first. Then a consumer's new messages come before its
@@ -126,7 +127,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// ignores its `not_before` time. The handler's dead-letter hook does not run. If the message is a replayed dead
     /// letter, that dead letter reopens. If the message has yet to be identified, its copies can still run.
     ///
-    /// `id` is the message's [row id](WaitingEntry::id). `by` is the operator's name for the audit log.
+    /// `id` is the message's [row id](WaitingEntry::id).
     ///
     /// # Errors
     ///
@@ -138,12 +139,16 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// for entry in admin.messages().waiting(&Filter::new().consumer("retired")).await? {
-    ///     admin.messages().dead_letter(entry.id, "ada").await?;
+    /// let operator = admin.as_operator("ada");
+    /// for entry in operator.messages().waiting(&Filter::new().consumer("retired")).await? {
+    ///     operator.messages().dead_letter(entry.id).await?;
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn dead_letter(&self, id: impl Into<WaitingId>, by: &str) -> Result<(), AdminError> {
+    pub async fn dead_letter(&self, id: impl Into<WaitingId>) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let WaitingId(id) = id.into();
         let subject = &format!("waiting message {id}");
         let work = async {
@@ -161,7 +166,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         };
         let action = format!("dead-letter {subject}");
         self.admin
-            .audited(by, action, work, |()| "dead-lettered".to_owned())
+            .audited(action, work, |()| "dead-lettered".to_owned())
             .await
     }
 
@@ -200,9 +205,11 @@ impl<Db: InboxDatabase> Messages<Db> {
     pub async fn retry_now(
         &self,
         filter: &Filter,
-        by: &str,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<u64, AdminError> {
+    ) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
         check_filter(filter, "retrying waiting messages", &[WAITING])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
@@ -221,7 +228,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         };
         let action = format!("retry waiting messages now ({filter})");
         self.admin
-            .audited(by, action, work, |count| format!("{count} due now"))
+            .audited(action, work, |count| format!("{count} due now"))
             .await
     }
 
@@ -229,7 +236,7 @@ impl<Db: InboxDatabase> Messages<Db> {
     ///
     /// A waiting message runs only in a handler of its consumer that takes its source and type. If you move or rename
     /// that handler, its messages keep waiting, and [`Admin::status`] raises an alert. Running messages, processed
-    /// messages and dead letters do not change. `by` is the operator's name for the audit log.
+    /// messages and dead letters do not change.
     ///
     /// # Errors
     ///
@@ -247,14 +254,13 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let moved = Reassignment::new("billing", "orders").to_source("invoices");
-    /// admin.messages().reassign(&moved, "ada").await?;
+    /// admin.as_operator("ada").messages().reassign(&moved).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn reassign(
-        &self,
-        change: &Reassignment,
-        by: &str,
-    ) -> Result<ReassignReport, AdminError> {
+    pub async fn reassign(&self, change: &Reassignment) -> Result<ReassignReport, AdminError>
+    where
+        R: CanChange,
+    {
         let work = async {
             let keeps_ids = self.check_destination(change).await?;
             let (mut next, mut report) = (Some(0), ReassignReport::default());
@@ -273,9 +279,7 @@ impl<Db: InboxDatabase> Messages<Db> {
             Ok(report)
         };
         let action = format!("reassign {change}");
-        self.admin
-            .audited(by, action, work, ToString::to_string)
-            .await
+        self.admin.audited(action, work, ToString::to_string).await
     }
 
     /// Returns `true` if the destination has every id rule that its consumer has recorded for the old source.
@@ -339,44 +343,40 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// the result is [`ReplayOutcome::Duplicate`], the key is still blocked, and you should [`skip`](Self::skip) the
     /// head.
     ///
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, [`AdminError::StillRetrying`] if it is not
     /// dead, and [`AdminError::NoDeadLetter`] if it has no open dead letter. Also returns the errors of
     /// [`DeadLetters::replay`](super::DeadLetters::replay).
-    pub async fn resume(
-        &self,
-        head: impl Into<WaitingId>,
-        by: &str,
-    ) -> Result<ReplayOutcome, AdminError> {
+    pub async fn resume(&self, head: impl Into<WaitingId>) -> Result<ReplayOutcome, AdminError>
+    where
+        R: CanChange,
+    {
         let WaitingId(head) = head.into();
         let work = async {
             let letter = self.stopped_by(head).await?.dead_letter;
             let letter = letter.ok_or(AdminError::NoDeadLetter { head })?;
             self.admin
                 .dead_letters()
-                .replay_one(letter.id.0, by, Force::No)
+                .replay_one(letter.id.0, Force::No)
                 .await
         };
         let action = format!("resume the ordering key blocked by message {head}");
-        self.admin
-            .audited(by, action, work, ToString::to_string)
-            .await
+        self.admin.audited(action, work, ToString::to_string).await
     }
 
     /// Unblocks an ordering key without running its [`head`](BlockedKey::head).
     ///
     /// The dead letter stays open. If you replay it later, it runs out of order.
     ///
-    /// `by` is the operator's name for the audit log.
-    ///
     /// # Errors
     ///
     /// Returns [`AdminError::NotBlocked`] if `head` does not block a key, so calling this twice never skips a second
     /// message. Also returns [`AdminError::StillRetrying`], or an error if a statement fails.
-    pub async fn skip(&self, head: impl Into<WaitingId>, by: &str) -> Result<(), AdminError> {
+    pub async fn skip(&self, head: impl Into<WaitingId>) -> Result<(), AdminError>
+    where
+        R: CanChange,
+    {
         let WaitingId(head) = head.into();
         let work = async {
             let (key, subject) = (
@@ -396,7 +396,7 @@ impl<Db: InboxDatabase> Messages<Db> {
         };
         let action = format!("skip message {head}, which blocks its ordering key");
         self.admin
-            .audited(by, action, work, |()| "skipped".to_owned())
+            .audited(action, work, |()| "skipped".to_owned())
             .await
     }
 

@@ -7,7 +7,7 @@ use crate::admin::transaction::{BATCH_PAUSE, commit};
 use crate::admin::validate::{
     MAX_NAME_BYTES, check_filter, check_name, check_names_consumers, check_text,
 };
-use crate::admin::{AdminError, Filter, Progress};
+use crate::admin::{AdminError, CanChange, Filter, Progress, Role};
 use crate::db::{FailureText, InboxDatabase, RerunRecord, RerunRequest, RowKey, Scan, Session};
 
 /// The number of messages queued per transaction.
@@ -32,7 +32,7 @@ pub struct RerunReport {
     pub record: RerunRecord,
 }
 
-impl<Db: InboxDatabase> Messages<Db> {
+impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     /// Queues processed messages again, so that their handler runs **a second time**.
     ///
     /// Only stored mode retains processed messages. Returns when all of them are queued, and calls `progress` after
@@ -77,8 +77,9 @@ impl<Db: InboxDatabase> Messages<Db> {
     /// use inbox_runtime::admin::{Filter, RerunRequest};
     ///
     /// let filter = Filter::new().consumer("billing").since(deployed_at);
-    /// let request = RerunRequest::new("ticket-4711", "ada", "the VAT was wrong");
-    /// inbox.admin().messages().rerun(&filter, request, |progress| println!("{progress}")).await?;
+    /// let request = RerunRequest::new("ticket-4711", "the VAT was wrong");
+    /// let operator = inbox.admin().as_operator("ada");
+    /// operator.messages().rerun(&filter, request, |progress| println!("{progress}")).await?;
     /// # Ok(()) }
     /// ```
     pub async fn rerun(
@@ -86,12 +87,15 @@ impl<Db: InboxDatabase> Messages<Db> {
         filter: &Filter,
         request: RerunRequest<'_>,
         mut progress: impl FnMut(Progress) + Send,
-    ) -> Result<RerunReport, AdminError> {
+    ) -> Result<RerunReport, AdminError>
+    where
+        R: CanChange,
+    {
         check_filter(filter, "rerunning processed messages", &[PROCESSED])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         check_text("rerun id", request.id, MAX_NAME_BYTES)?;
-        check_name(request.by)?;
+        check_name(self.admin.role.name())?;
         check_text("reason for a rerun", request.reason, FailureText::MAX_BYTES)?;
         let reading = self
             .admin
@@ -103,11 +107,11 @@ impl<Db: InboxDatabase> Messages<Db> {
         check_same_filter(&record, filter)?;
         let work = self.queue_all(filter, request, Some(record), &mut progress);
         let action = format!("continue rerun {:?}", request.id);
-        self.admin
-            .audited(request.by, action, work, ToString::to_string)
-            .await
+        self.admin.audited(action, work, ToString::to_string).await
     }
+}
 
+impl<Db: InboxDatabase, R: CanChange> Messages<Db, R> {
     async fn queue_all(
         &self,
         filter: &Filter,
@@ -128,7 +132,8 @@ impl<Db: InboxDatabase> Messages<Db> {
         let (mut queued, mut outdated) = (0, None);
         loop {
             if let Some(record) = record.take_if(|record| record.finished_at.is_some()) {
-                let RerunRequest { id, by, reason } = request;
+                let RerunRequest { id, reason } = request;
+                let by = admin.role.name();
                 tracing::info!(rerun = id, by, reason, queued, "a rerun has finished");
                 return Ok(RerunReport { queued, record });
             }
@@ -178,7 +183,8 @@ impl<Db: InboxDatabase> Messages<Db> {
         batch: &[RowKey],
     ) -> Result<Option<RerunReport>, AdminError> {
         self.admin.begin(session).await?;
-        let record = session.messages().lock_rerun(request, filter).await?;
+        let by = self.admin.role.name();
+        let record = session.messages().lock_rerun(request, by, filter).await?;
         let record = record.ok_or_else(|| AdminError::InvalidText {
             what: "rerun id",
             text: request.id.to_owned(),

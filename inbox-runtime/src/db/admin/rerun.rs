@@ -13,22 +13,20 @@ use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
 
-/// The id, the operator and the reason of a rerun. None of them may be blank.
+/// The id and the reason of a rerun. Neither may be blank.
 ///
 /// # Examples
 ///
 /// ```
 /// use inbox_runtime::admin::RerunRequest;
 ///
-/// let request = RerunRequest::new("ticket-4711", "ada", "the VAT was wrong");
+/// let request = RerunRequest::new("ticket-4711", "the VAT was wrong");
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RerunRequest<'a> {
     /// An id of your choice, such as a ticket number, of at most 255 bytes. No message is rerun twice under one id.
     pub id: &'a str,
-    /// The operator's name, of at most 255 bytes.
-    pub by: &'a str,
     /// The reason for the rerun, of at most 4,000 bytes.
     pub reason: &'a str,
 }
@@ -36,8 +34,8 @@ pub struct RerunRequest<'a> {
 impl<'a> RerunRequest<'a> {
     /// Creates a request.
     #[must_use]
-    pub const fn new(id: &'a str, by: &'a str, reason: &'a str) -> Self {
-        Self { id, by, reason }
+    pub const fn new(id: &'a str, reason: &'a str) -> Self {
+        Self { id, reason }
     }
 }
 
@@ -112,6 +110,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn lock_rerun(
         &mut self,
         request: RerunRequest<'_>,
+        by: &str,
         filter: &Filter,
     ) -> sqlx::Result<Option<RerunRecord>> {
         let (audit, now) = (&Db::table_names(self.statements).audit, Db::CURRENT_TIME);
@@ -126,7 +125,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                  (audit_id, actor, action, rerun_reason, rerun_filter, rerun_messages, rerun_position, started_at) \
              VALUES ($1, $2, $3, $4, $5, 0, 0, {now}) {or_lock}"
         );
-        let RerunRequest { id, by, reason } = request;
+        let RerunRequest { id, reason } = request;
         let action = FailureText::new(format!(
             "rerun {id:?} of processed messages, because {reason} ({filter})"
         ));

@@ -40,7 +40,7 @@ row_id! {
     /// ```compile_fail,E0277
     /// # use inbox_runtime::admin::{Admin, DeadLetterEntry};
     /// # async fn example(admin: Admin<sqlx::Postgres>, letter: DeadLetterEntry) {
-    /// admin.outbox().discard(letter.id, "ada").await;
+    /// admin.as_operator("ada").outbox().discard(letter.id).await;
     /// # }
     /// ```
     DeadLetterId

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::try_join_all;
-use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::admin::{Admin, Filter, Operator};
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{HandlerError, State, Tx, inbox_handler};
 use sqlx::{Executor as _, Postgres};
@@ -86,7 +86,9 @@ pub(super) async fn measure(server: &mut Database, options: &Options) -> Result<
 async fn round(server: &mut Database, table: &Table) -> Result<Round> {
     const WARM_UP: usize = 20;
     let pool = consumer::pool(&table.database).await?;
-    let admin = Admin::open(pool.clone(), &Tables::default()).await?;
+    let admin = Admin::open(pool.clone(), &Tables::default())
+        .await?
+        .as_operator("benchmark");
     let (mut lines, mut inboxes) = (Vec::new(), Vec::new());
     // With one message per inbox at a time, no latency includes time in a queue.
     for _ in 0..WORKERS {
@@ -140,7 +142,7 @@ async fn round(server: &mut Database, table: &Table) -> Result<Round> {
 /// Sends messages during a purge and the next checkpoint, which removes the last files of a dropped table.
 async fn window(
     server: &mut Database,
-    admin: &Admin<Postgres>,
+    admin: &Admin<Postgres, Operator>,
     lines: &mut [(Line, watch::Receiver<Instant>)],
 ) -> Result<Window> {
     let is_over = &Cell::new(false);
@@ -148,9 +150,7 @@ async fn window(
     let purging = async {
         sleep(Duration::from_millis(200)).await;
         let started = Instant::now();
-        admin
-            .purge(&Filter::new().all_consumers(), "benchmark", |_| {})
-            .await?;
+        admin.purge(&Filter::new().all_consumers(), |_| {}).await?;
         let purge = started.elapsed();
         server.checkpoint().await?;
         sleep(Duration::from_secs(3)).await;

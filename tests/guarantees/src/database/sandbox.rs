@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use inbox_runtime::adapter::{Capabilities, Disposition};
-use inbox_runtime::admin::Admin;
+use inbox_runtime::admin::{Admin, Operator};
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{Envelope, Inbox, InboxBuilder};
@@ -94,11 +94,12 @@ impl<Db: TestDatabase> Sandbox<Db> {
         self.builder().source(ORDERS, source)
     }
 
-    /// Opens an [`Admin`] without an inbox, as the CLI does.
-    pub async fn admin(&self) -> Admin<Db> {
+    /// Opens an [`Admin`] without an inbox, as the CLI does. Its changes are made by the operator "ada".
+    pub async fn admin(&self) -> Admin<Db, Operator> {
         Admin::open(self.pool.clone(), &Tables::default())
             .await
             .expect("failed to open the admin")
+            .as_operator("ada")
     }
 
     /// Publishes a message.

@@ -67,12 +67,7 @@ async fn purge_claims(sandbox: &Sandbox<Sqlite>) {
         ))
         .await;
     let all = inbox_runtime::admin::Filter::new().all_consumers();
-    sandbox
-        .admin()
-        .await
-        .purge(&all, "ada", drop)
-        .await
-        .unwrap();
+    sandbox.admin().await.purge(&all, drop).await.unwrap();
     assert_eq!(sandbox.claims_total().await, 0);
 }
 

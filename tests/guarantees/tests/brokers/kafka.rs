@@ -1159,11 +1159,7 @@ async fn equal_records_without_an_id_take_effect_once_each_from_the_second_start
     let accepting = with_offered_lines(builder(located.clone()), &refused);
     let running = accepting.start().await;
     let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-    admin
-        .dead_letters()
-        .replay_all(&all, "ada", drop)
-        .await
-        .unwrap();
+    admin.dead_letters().replay_all(&all, drop).await.unwrap();
     sandbox.until_count(3, "ledger").await;
     // A member that stops while it is joining stays in the group, whose offsets can then not be reset.
     topic.until_members(1).await;

@@ -14,7 +14,7 @@ use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
 };
-use inbox_runtime::admin::Admin;
+use inbox_runtime::admin::{Admin, Operator};
 use inbox_runtime::brokers::webhooks::{
     GitHub, Scheme, SignatureError, Slack, Stripe, Webhook, serve,
 };
@@ -87,7 +87,7 @@ struct Site {
     sandbox: Sandbox<Postgres>,
     manifest: String,
     monitor: Monitor,
-    admin: Admin<Postgres>,
+    admin: Admin<Postgres, Operator>,
     _running: Running,
 }
 
@@ -115,7 +115,7 @@ impl Site {
             .fast_polls();
         let manifest = builder.manifest();
         let inbox = builder.build().await.unwrap();
-        let (monitor, admin) = (inbox.monitor(), inbox.admin());
+        let (monitor, admin) = (inbox.monitor(), inbox.admin().as_operator("ada"));
         let _running = Running::start(inbox);
         eventually("the source opens", || async { monitor.health().is_ready() }).await;
         Self {
@@ -242,7 +242,7 @@ async fn a_dead_lettered_form_can_be_replayed() {
     let body = form(&order_with(r#""number": 1"#));
     assert_eq!(site.post_as_github("1", "rejected", &body).await, 200);
     assert_eq!(site.sandbox.dead_letters().await, ["rejected"]);
-    site.admin.dead_letters().replay(1, "ada").await.unwrap();
+    site.admin.dead_letters().replay(1).await.unwrap();
     site.until_balance_is(100).await;
 }
 

@@ -67,11 +67,7 @@ async fn both_shapes_are_charged_once_even_if_the_new_one_arrives_before_its_han
     // The new handler needs no operator's approval, and finds the consumer's claims.
     let running = old_version().register(charge::handler()).start().await;
     let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-    admin
-        .dead_letters()
-        .replay_all(&all, "ada", drop)
-        .await
-        .unwrap();
+    admin.dead_letters().replay_all(&all, drop).await.unwrap();
     sandbox.until_count(4, "charges").await;
     for copy in [renamed, extended, early] {
         sandbox.deliver(copy).await;

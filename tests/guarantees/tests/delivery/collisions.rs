@@ -237,7 +237,7 @@ on_each_database_tiered!(
             .entries
             .remove(1);
         assert_eq!(
-            letters.force_replay(entry.id, "ada").await.unwrap(),
+            letters.force_replay(entry.id).await.unwrap(),
             ReplayOutcome::Queued
         );
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);

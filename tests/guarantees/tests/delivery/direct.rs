@@ -336,7 +336,11 @@ async fn calls_share_ids_with_a_running_source_and_their_dead_letters_can_be_rep
         )
         .fast_polls();
     let inbox = builder.build().await.unwrap();
-    let (processor, admin, running) = (inbox.processor(), inbox.admin(), Running::start(inbox));
+    let (processor, admin, running) = (
+        inbox.processor(),
+        inbox.admin().as_operator("ada"),
+        Running::start(inbox),
+    );
     let from = |source, id| processor.process(ProcessRequest::new(order(id)).source(source));
 
     let unscoped = processor.process(order("m-1")).await;
@@ -352,7 +356,7 @@ async fn calls_share_ids_with_a_running_source_and_their_dead_letters_can_be_rep
 
     assert!(matches!(from("orders", "m-2").await, Ok(Outcome::Retry(_))));
     assert_eq!(from("orders", "m-2").await, Ok(Outcome::DeadLettered));
-    admin.dead_letters().replay(1, "ada").await.unwrap();
+    admin.dead_letters().replay(1).await.unwrap();
     sandbox.until_count(2, "ledger").await;
     running.stop().await;
 

@@ -200,7 +200,7 @@ on_each_database!(
             .admin()
             .await
             .dead_letters()
-            .replay(1, "ada")
+            .replay(1)
             .await
             .unwrap();
         sandbox.until_count(4, "ledger").await;
@@ -258,7 +258,7 @@ on_each_database!(
             sandbox.admin().await.dead_letters(),
             Filter::new().all_consumers(),
         );
-        letters.replay_all(&all, "ada", drop).await.unwrap();
+        letters.replay_all(&all, drop).await.unwrap();
 
         let by_key = Capabilities::new().orders_by_key(true);
         let source = SourceConfig::new(sandbox.broker.queue("orders").with_capabilities(by_key));

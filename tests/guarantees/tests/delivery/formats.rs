@@ -158,8 +158,8 @@ on_each_database!(
             with.build().await.unwrap(),
             Filter::new().consumer("billing"),
         );
-        let request = inbox_runtime::admin::RerunRequest::new("again", "ada", "a test");
-        let admin = with.admin();
+        let request = inbox_runtime::admin::RerunRequest::new("again", "a test");
+        let admin = with.admin().as_operator("ada");
         admin
             .messages()
             .rerun(&filter, request, |_| {})
@@ -169,11 +169,7 @@ on_each_database!(
         let (monitor, running) = (without.monitor(), Running::start(without));
         alerted(&monitor, "this process lacks").await;
         running.stop().await;
-        admin
-            .messages()
-            .retry_now(&filter, "ada", |_| {})
-            .await
-            .unwrap();
+        admin.messages().retry_now(&filter, |_| {}).await.unwrap();
         let running = Running::start(with);
         sandbox.until_count(2, "ledger").await;
         running.stop().await;
@@ -196,7 +192,11 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
         .build()
         .await
         .unwrap();
-    let (admin, monitor, running) = (inbox.admin(), inbox.monitor(), Running::start(inbox));
+    let (admin, monitor, running) = (
+        inbox.admin().as_operator("ada"),
+        inbox.monitor(),
+        Running::start(inbox),
+    );
     sandbox.until_acked().await;
     alerted(&monitor, "the transform of source `orders`").await;
     assert_eq!(sandbox.ledger_total().await, 1);
@@ -209,16 +209,8 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
 
     vault.fix();
     let all = Filter::new().all_consumers();
-    admin
-        .messages()
-        .retry_now(&all, "ada", |_| {})
-        .await
-        .unwrap();
-    admin
-        .dead_letters()
-        .replay_all(&all, "ada", |_| {})
-        .await
-        .unwrap();
+    admin.messages().retry_now(&all, |_| {}).await.unwrap();
+    admin.dead_letters().replay_all(&all, |_| {}).await.unwrap();
     sandbox.until_count(5, "ledger").await;
     running.stop().await;
     for id in &ids[..5] {
@@ -330,8 +322,9 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
         .unwrap();
     inbox
         .admin()
+        .as_operator("ada")
         .messages()
-        .retry_now(&Filter::new().all_consumers(), "ada", |_| {})
+        .retry_now(&Filter::new().all_consumers(), |_| {})
         .await
         .unwrap();
     let running = Running::start(inbox);
@@ -417,7 +410,7 @@ async fn a_message_that_decompresses_too_far_is_replayed_after_its_source_raises
     let running = start(|source| source.max_decompressed_size(3 << 20)).await;
     let (letters, all) = (sandbox.admin().await.dead_letters(), Filter::new());
     let all = all.all_consumers();
-    letters.replay_all(&all, "ada", drop).await.unwrap();
+    letters.replay_all(&all, drop).await.unwrap();
     sandbox.publish(message.id("m-2"));
     sandbox.until_count(2, "ledger").await;
     running.stop().await;

@@ -120,11 +120,7 @@ async fn each_message_takes_effect_once_and_a_replay_runs_in_the_background() {
         .run("INSERT INTO accounts (id, balance) VALUES ('new', 0)")
         .await;
     let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-    admin
-        .dead_letters()
-        .replay_all(&all, "ada", drop)
-        .await
-        .unwrap();
+    admin.dead_letters().replay_all(&all, drop).await.unwrap();
     sandbox.until_count(3, "ledger").await;
     drop(sender);
     running.await.unwrap().unwrap();

@@ -197,7 +197,7 @@ async fn a_message_is_the_same_after_park_dead_letter_and_replay() {
     let letters = sandbox.admin().await.dead_letters();
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     assert_eq!(letters.get(id).await.unwrap().envelope().unwrap(), message);
-    letters.replay(id, "ada").await.unwrap();
+    letters.replay(id).await.unwrap();
     let running = start(&sandbox, charge::handler()).await;
     eventually("it is processed", || async {
         sandbox.balance("acc-1").await == 100

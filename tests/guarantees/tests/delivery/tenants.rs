@@ -294,8 +294,8 @@ async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
         fixed.build().await.unwrap(),
         Filter::new().all_consumers().tenant("b"),
     );
-    let letters = fixed.admin().dead_letters();
-    letters.replay_all(&of_b, "ada", drop).await.unwrap();
+    let letters = fixed.admin().as_operator("ada").dead_letters();
+    letters.replay_all(&of_b, drop).await.unwrap();
     let _running = Running::start(fixed);
     sandbox.until_count(3, "ledger").await;
     assert_eq!(ledger(&sandbox).await, ["a:failed", "b:1", "b:failed"]);
@@ -305,7 +305,7 @@ async fn dead_letters_belong_to_their_tenant_and_are_replayed_for_it() {
 async fn adding_tenants_is_a_change_of_the_id_rules() {
     let sandbox = Sqlite::fresh(5).await;
     let plain = || sandbox.builder().register(reject::handler());
-    let admin = plain().build().await.unwrap().admin();
+    let admin = plain().build().await.unwrap().admin().as_operator("ada");
     assert!(
         with_tenants(plain())
             .manifest()

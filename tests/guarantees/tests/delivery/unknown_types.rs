@@ -105,11 +105,7 @@ async fn a_replayed_message_is_not_dropped() {
     );
 
     let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-    admin
-        .dead_letters()
-        .replay_all(&all, "ada", drop)
-        .await
-        .unwrap();
+    admin.dead_letters().replay_all(&all, drop).await.unwrap();
     let running = billing(&sandbox, orders(&sandbox).ignore_unknown_types())
         .start()
         .await;

@@ -146,7 +146,11 @@ async fn its_dead_letters_belong_to_its_consumer_and_are_replayed_only_there() {
         .state(script)
         .fast_polls();
     let inbox = builder.build().await.unwrap();
-    let (processor, admin, running) = (inbox.processor(), inbox.admin(), Running::start(inbox));
+    let (processor, admin, running) = (
+        inbox.processor(),
+        inbox.admin().as_operator("ada"),
+        Running::start(inbox),
+    );
 
     let without_id = Envelope::new("{}").message_type("OrderPlaced");
     for envelope in [order("m-1"), without_id] {
@@ -154,7 +158,7 @@ async fn its_dead_letters_belong_to_its_consumer_and_are_replayed_only_there() {
         assert!(!matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     }
     for letter in [1, 2] {
-        admin.dead_letters().replay(letter, "ada").await.unwrap();
+        admin.dead_letters().replay(letter).await.unwrap();
     }
     sandbox.until_count(1, "ledger").await;
     // The message without an id is dead-lettered again.

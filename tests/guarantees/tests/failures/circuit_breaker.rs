@@ -193,7 +193,7 @@ async fn messages_rejected_by_a_wrong_id_rule_are_replayed_only_for_their_consum
     let running = deploys.builder(other_id::handler()).start().await;
     deploys.sandbox.until_acked().await;
     let letters = deploys.sandbox.admin().await.dead_letters();
-    letters.replay(1, "ada").await.unwrap();
+    letters.replay(1).await.unwrap();
     eventually("it is rejected again", || async {
         deploys.sandbox.dead_letters().await.len() == 3
     })
@@ -203,9 +203,9 @@ async fn messages_rejected_by_a_wrong_id_rule_are_replayed_only_for_their_consum
     deploys.accept_the_fix().await;
     let corrected = deploys.builder(charge::handler()).register(ship::handler());
     let running = corrected.start().await;
-    letters.force_replay(1, "ada").await.unwrap();
+    letters.force_replay(1).await.unwrap();
     for number in [2, 3] {
-        letters.replay(number, "ada").await.unwrap();
+        letters.replay(number).await.unwrap();
     }
     let waiting = || deploys.sandbox.count("inbox_messages");
     eventually("all are done", || async { waiting().await == 0 }).await;

@@ -69,7 +69,7 @@ async fn letter<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
 async fn discard<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
     let id = letter(sandbox).await;
     let letters = sandbox.admin().await.dead_letters();
-    letters.discard(id, "ada").await.unwrap();
+    letters.discard(id).await.unwrap();
     id
 }
 
@@ -152,11 +152,11 @@ on_each_database!(
             discard(&sandbox).await;
             admin
                 .dead_letters()
-                .replay(letter(&sandbox).await, "ada")
+                .replay(letter(&sandbox).await)
                 .await
                 .unwrap();
             let waiting = sandbox.number("SELECT id FROM inbox_messages").await;
-            admin.messages().dead_letter(waiting, "ada").await.unwrap();
+            admin.messages().dead_letter(waiting).await.unwrap();
 
             let new = Vec::from_iter((0..24).map(|n| format!("m-{n}")));
             for (before, dead) in new.chunks(8).zip(dead) {
@@ -209,7 +209,7 @@ on_each_database!(
                 [b""]
             );
 
-            admin.dead_letters().forget(id, "ada").await.unwrap();
+            admin.dead_letters().forget(id).await.unwrap();
             deliver_each(&sandbox, [order("m-1")]).await;
             running.stop().await;
             assert_eq!(sandbox.ledger().await, ["refund", "m-1"]);
@@ -234,10 +234,7 @@ on_each_database!(
                 discard(&sandbox).await;
             }
             admin
-                .erase(
-                    &Filter::new().all_consumers().message_ids(["erased"]),
-                    "ada",
-                )
+                .erase(&Filter::new().all_consumers().message_ids(["erased"]))
                 .await
                 .unwrap();
             deliver_each(&sandbox, ["m-1", "erased"].map(corrected)).await;
@@ -245,7 +242,7 @@ on_each_database!(
 
             admin
                 .dead_letters()
-                .replay_all(&Filter::new().all_consumers(), "ada", drop)
+                .replay_all(&Filter::new().all_consumers(), drop)
                 .await
                 .unwrap();
             // The discarded payload must not overtake the replay.
@@ -307,13 +304,13 @@ on_each_database!(
         age(&sandbox, "inbox_processed_messages", "received_at", 16).await;
         age(&sandbox, "inbox_dead_letters", "first_failed_at", 3).await;
         admin
-            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .purge(&Filter::new().all_consumers(), drop)
             .await
             .unwrap();
 
         let (running, letters) = (deploy(false).await, admin.dead_letters());
         let report = letters
-            .replay_all(&Filter::new().all_consumers(), "ada", drop)
+            .replay_all(&Filter::new().all_consumers(), drop)
             .await
             .unwrap();
         until_idle(&sandbox).await;
@@ -324,7 +321,7 @@ on_each_database!(
         );
 
         letters
-            .force_replay_all(&Filter::new().all_consumers(), "ada", drop)
+            .force_replay_all(&Filter::new().all_consumers(), drop)
             .await
             .unwrap();
         until_idle(&sandbox).await;
@@ -347,7 +344,7 @@ on_each_database!(
         for (days, expected) in [(14, (0, 0)), (16, (1, 1))] {
             age(&sandbox, "inbox_dead_letters", "discarded_at", days).await;
             admin
-                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .purge(&Filter::new().all_consumers(), drop)
                 .await
                 .unwrap();
             deliver_each(&sandbox, messages.clone()).await;

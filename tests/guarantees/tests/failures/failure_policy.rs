@@ -228,7 +228,7 @@ on_each_database_tiered!(
                             let page = letters.list(&Filter::new()).await.unwrap();
                             if let Some(entry) = page.entries.first() {
                                 let before = Db::texts(&pool, COUNTED).await;
-                                letters.forget(entry.id, "ada").await.unwrap();
+                                letters.forget(entry.id).await.unwrap();
                                 eprintln!("{before:?} {:?}", Db::texts(&pool, COUNTED).await);
                                 done.store(true, Ordering::SeqCst);
                             }
@@ -455,7 +455,7 @@ on_each_database_tiered!(
             .await;
         let letters = sandbox.admin().await.dead_letters();
         let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
-        letters.replay(id, "ada").await.unwrap();
+        letters.replay(id).await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
         let open = letters.count(&Filter::new()).await.unwrap();
         let waits = sandbox.count("inbox_messages").await;
@@ -577,14 +577,11 @@ on_each_database_tiered!(
                         let letters = Admin::open(pool, &Tables::default())
                             .await
                             .unwrap()
+                            .as_operator(&format!("ada-{number}"))
                             .dead_letters();
                         while !calm.load(Ordering::SeqCst) {
                             let _ = letters
-                                .replay_all(
-                                    &Filter::new().all_consumers(),
-                                    &format!("ada-{number}"),
-                                    |_| {},
-                                )
+                                .replay_all(&Filter::new().all_consumers(), |_| {})
                                 .await;
                             tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
                         }
@@ -640,7 +637,7 @@ on_each_database_tiered!(
             let letters = sandbox.admin().await.dead_letters();
             eventually("nothing waits or is dead", || async {
                 let _ = letters
-                    .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
+                    .replay_all(&Filter::new().all_consumers(), |_| {})
                     .await;
                 sandbox.count("inbox_messages").await == 0
                     && letters.count(&Filter::new()).await.unwrap() == 0
@@ -895,7 +892,7 @@ where
         .await;
     // Reopens the dead letter, as the failed replay would.
     let failing = H::Db::reopen(&sandbox.pool).await;
-    let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
+    let discarding = tokio::spawn(async move { letters.discard(id).await });
     H::Db::until_one_waits(&sandbox.pool).await;
     H::Db::commit(failing).await;
     let discarded = discarding.await.unwrap();
@@ -1162,7 +1159,7 @@ where
     let letters = sandbox.admin().await.dead_letters();
     let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
     let keeping = H::Db::keep_beside(&sandbox.pool).await;
-    let discarding = tokio::spawn(async move { letters.discard(id, "ada").await });
+    let discarding = tokio::spawn(async move { letters.discard(id).await });
     H::Db::until_one_waits(&sandbox.pool).await;
     H::Db::end(keeping).await;
     discarding.await.unwrap().unwrap();

@@ -95,7 +95,7 @@ on_each_database!(
             let admin = sandbox.admin().await;
             admin
                 .dead_letters()
-                .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
+                .replay_all(&Filter::new().all_consumers(), |_| {})
                 .await
                 .unwrap();
             eventually("both have run again", || async {

@@ -55,7 +55,7 @@ on_each_database!(
                 sandbox.admin().await.dead_letters(),
                 Filter::new().all_consumers(),
             );
-            letters.replay_all(&all, "ada", drop).await.unwrap();
+            letters.replay_all(&all, drop).await.unwrap();
             sandbox.until_count(1, "ledger").await;
             new.stop().await;
             sandbox.assert_stored_once("m-1").await;

@@ -78,7 +78,7 @@ async fn a_forgotten_migration_parks_its_messages_until_it_has_run() {
         sandbox.admin().await.messages(),
         Filter::new().all_consumers(),
     );
-    messages.retry_now(&all, "ada", drop).await.unwrap();
+    messages.retry_now(&all, drop).await.unwrap();
     sandbox.until_count(MESSAGES as i64 + 1, "ledger").await;
     running.stop().await;
     sandbox.assert_balanced().await;

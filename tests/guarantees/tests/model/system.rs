@@ -12,7 +12,7 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, unique, workers};
 use inbox_runtime::__internal::{HandlerSpec, Isolation, Mode};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, AdminError, Filter, ReplayOutcome, RerunRequest};
+use inbox_runtime::admin::{Admin, AdminError, Filter, Operator, ReplayOutcome, RerunRequest};
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::monitor::AlertKind;
@@ -32,7 +32,7 @@ const TICK: Duration = Duration::from_millis(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 pub(crate) struct System<Db: TestDatabase> {
-    pub(crate) admin: Admin<Db>,
+    pub(crate) admin: Admin<Db, Operator>,
     pool: Pool<Db>,
     setup: Setup,
     /// How long the system gets to reach the model's state.
@@ -75,7 +75,10 @@ impl<Db: TestDatabase> System<Db> {
             .poll_interval(POLL_INTERVAL)
             .report_interval(None);
         let mut system = Self {
-            admin: Admin::open(pool.clone(), &Tables::default()).await.unwrap(),
+            admin: Admin::open(pool.clone(), &Tables::default())
+                .await
+                .unwrap()
+                .as_operator("ada"),
             pool: pool.clone(),
             setup,
             time_limit,
@@ -367,23 +370,22 @@ impl<Db: TestDatabase> System<Db> {
             }
             Rerun(_) => {
                 let ticket = unique("ticket");
-                let request = RerunRequest::new(&ticket, "ada", "the VAT was wrong");
+                let request = RerunRequest::new(&ticket, "the VAT was wrong");
                 let filter = filter.consumer(consumer);
                 return Ok(messages.rerun(&filter, request, drop).await?.queued > 0);
             }
             Replay(_) => {
-                return Ok(letters.replay(id_in("dead_letters").await, "ada").await?
-                    == ReplayOutcome::Queued);
+                return Ok(
+                    letters.replay(id_in("dead_letters").await).await? == ReplayOutcome::Queued
+                );
             }
             ForceReplay(_) => {
-                return Ok(letters
-                    .force_replay(id_in("dead_letters").await, "ada")
-                    .await?
+                return Ok(letters.force_replay(id_in("dead_letters").await).await?
                     == ReplayOutcome::Queued);
             }
             RetryNow(_) => {
                 _ = messages
-                    .retry_now(&Filter::new().id(id_in("messages").await), "ada", drop)
+                    .retry_now(&Filter::new().id(id_in("messages").await), drop)
                     .await?
             }
             ReplayUnrouted(_) => {
@@ -391,25 +393,23 @@ impl<Db: TestDatabase> System<Db> {
                     "inbox_dead_letters WHERE recipients = '{consumer}' AND message_id = '{id}'"
                 ));
                 // Whether it needs force depends on its real age, and the model has made sure that it is safe.
-                return Ok(
-                    letters.force_replay(letter.await, "ada").await? == ReplayOutcome::Queued
-                );
+                return Ok(letters.force_replay(letter.await).await? == ReplayOutcome::Queued);
             }
             RetryUnrouted(_) => {
                 let row = id_of(format!(
                     "inbox_messages WHERE consumer_name = '{consumer}' AND message_id IS NULL"
                 ));
                 let filter = Filter::new().id(row.await);
-                messages.retry_now(&filter, "ada", drop).await?;
+                messages.retry_now(&filter, drop).await?;
             }
-            Discard => letters.discard(id_in("dead_letters").await, "ada").await?,
-            Forget => letters.forget(id_in("dead_letters").await, "ada").await?,
-            Cancel => messages.dead_letter(id_in("messages").await, "ada").await?,
-            Skip => messages.skip(id_in("messages").await, "ada").await?,
-            Erase => _ = admin.erase(&filter.all_consumers(), "ada").await?,
-            Pause => _ = admin.pause(consumer, "ada").await?,
-            Resume => _ = admin.resume(consumer, "ada").await?,
-            Resend => _ = admin.outbox().resend(&Filter::new(), "ada", drop).await?,
+            Discard => letters.discard(id_in("dead_letters").await).await?,
+            Forget => letters.forget(id_in("dead_letters").await).await?,
+            Cancel => messages.dead_letter(id_in("messages").await).await?,
+            Skip => messages.skip(id_in("messages").await).await?,
+            Erase => _ = admin.erase(&filter.all_consumers()).await?,
+            Pause => _ = admin.pause(consumer).await?,
+            Resume => _ = admin.resume(consumer).await?,
+            Resend => _ = admin.outbox().resend(&Filter::new(), drop).await?,
             Fix | SwitchMode | Deploy | Retire | ReplaceMailer => {}
             ExpireLeases => {
                 self.end_waits(&format!(
@@ -427,9 +427,7 @@ impl<Db: TestDatabase> System<Db> {
             }
             Purge => {
                 self.backdate(service.today).await;
-                admin
-                    .purge(&Filter::new().all_consumers(), "ada", drop)
-                    .await?;
+                admin.purge(&Filter::new().all_consumers(), drop).await?;
             }
         }
         Ok(true)

@@ -109,7 +109,7 @@ on_each_database!(
         ];
         assert_eq!(Vec::from_iter(found), expected);
         assert_eq!(keys[0].failure.as_deref(), Some("no retrying"));
-        let skipped = messages.skip(keys[0].head, "ada").await;
+        let skipped = messages.skip(keys[0].head).await;
         assert!(
             matches!(skipped, Err(AdminError::StillRetrying { .. })),
             "{skipped:?}"

@@ -176,11 +176,7 @@ on_each_database_tiered!(
         }
 
         let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-        admin
-            .dead_letters()
-            .discard_all(&all, "ada", drop)
-            .await
-            .unwrap();
+        admin.dead_letters().discard_all(&all, drop).await.unwrap();
         until_cleared(&running.monitor(), AlertKind::DeadLetters).await;
         let alerts = admin.status().await.unwrap().alerts;
         assert!(
@@ -334,8 +330,8 @@ async fn an_old_backlog_is_overdue_unless_its_consumer_is_paused() {
         .build()
         .await
         .unwrap();
-    let admin = inbox.admin();
-    admin.pause("books", "ada").await.unwrap();
+    let admin = inbox.admin().as_operator("ada");
+    admin.pause("books").await.unwrap();
     until_listed(&sandbox, 1, AlertKind::NotReporting).await;
     let running = Running::start(inbox);
     until_raised(&running.monitor(), AlertKind::Paused).await;
@@ -354,7 +350,7 @@ async fn an_old_backlog_is_overdue_unless_its_consumer_is_paused() {
         "{alerts:?}"
     );
 
-    admin.resume("books", "ada").await.unwrap();
+    admin.resume("books").await.unwrap();
     assert!(!admin.status().await.unwrap().alerts.has(AlertKind::Paused));
     until_listed(&sandbox, 1, AlertKind::Overdue).await;
     may_finish.store(true, SeqCst);
@@ -403,7 +399,7 @@ async fn expired_rows_raise_an_alert_until_they_are_purged() {
     sandbox.run(&expired).await;
     until_listed(&sandbox, 1, AlertKind::PurgeBehind).await;
     let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-    assert_eq!(admin.purge(&all, "ada", drop).await.unwrap(), 1);
+    assert_eq!(admin.purge(&all, drop).await.unwrap(), 1);
     until_listed(&sandbox, 0, AlertKind::PurgeBehind).await;
 }
 

@@ -73,7 +73,7 @@ on_each_database_tiered!(
 
         expire("m-2").await;
         let (admin, filter) = (sandbox.admin().await, Filter::new().all_consumers());
-        assert_eq!(admin.purge(&filter, "ada", drop).await.unwrap(), 1);
+        assert_eq!(admin.purge(&filter, drop).await.unwrap(), 1);
         for running in all {
             running.stop().await;
         }
@@ -124,7 +124,7 @@ on_each_database_tiered!(
 
         let reports = || sandbox.texts("SELECT report FROM inbox_reports ORDER BY kind, name");
         let before = reports().await;
-        admin.resume("billing", "ada").await.unwrap();
+        admin.resume("billing").await.unwrap();
         assert_eq!(admin.status().await.unwrap().unfinished.outbox.dead, 2);
         assert_eq!(reports().await, before, "a reader wrote a report");
 

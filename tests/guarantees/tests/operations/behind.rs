@@ -11,7 +11,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database_tiered,
     order,
 };
-use inbox_runtime::admin::{Admin, CatchUp, ConsumerState, Period, Status};
+use inbox_runtime::admin::{Admin, CatchUp, ConsumerState, Period, Role, Status};
 use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::monitor::AlertKind::Behind;
@@ -43,7 +43,7 @@ fn ids(count: u64) -> impl Iterator<Item = String> {
 
 /// Returns the first status that has `billing` and meets the condition.
 async fn until<Db: InboxDatabase>(
-    admin: &Admin<Db>,
+    admin: &Admin<Db, impl Role>,
     what: &str,
     condition: impl Fn(&Status) -> bool,
 ) -> Status {
@@ -56,7 +56,7 @@ async fn until<Db: InboxDatabase>(
     found.into_inner().unwrap()
 }
 
-async fn until_caught_up<Db: InboxDatabase>(admin: &Admin<Db>) {
+async fn until_caught_up<Db: InboxDatabase>(admin: &Admin<Db, impl Role>) {
     let status = until(admin, "the backlog is gone", |it| {
         it.consumers["billing"].backlog == Some(0)
     })
@@ -163,7 +163,7 @@ on_each_database_tiered!(
         };
         inbox().start().await.stop().await;
         let admin = sandbox.admin().await;
-        admin.pause("billing", "ada").await.unwrap();
+        admin.pause("billing").await.unwrap();
         let running = inbox().start().await;
         ids(100).for_each(|id| sandbox.publish(order(&id)));
         let paused = until(&admin, "all are due", |it| {
@@ -173,7 +173,7 @@ on_each_database_tiered!(
         assert_eq!(paused.consumers["billing"].state, ConsumerState::Paused);
         assert!(!paused.alerts.has(Behind));
 
-        admin.resume("billing", "ada").await.unwrap();
+        admin.resume("billing").await.unwrap();
         let since = |status: &Status| status.alerts.iter().find(|it| it.kind == Behind)?.since;
         let before = until(&admin, "it is behind", |it| since(it).is_some()).await;
         running.stop().await;

@@ -58,7 +58,7 @@ on_each_database_tiered!(
         let running = Db::inbox(&sandbox, sandbox.pool.clone()).start().await;
         eventually("the lease expires", || async { sandbox.ledger_rows("late-leased").await == 1 }).await;
         let admin = sandbox.admin().await;
-        admin.messages().retry_now(&Filter::new().all_consumers(), "ada", drop).await.unwrap();
+        admin.messages().retry_now(&Filter::new().all_consumers(), drop).await.unwrap();
         eventually("both are processed", || async { sandbox.ledger_total().await >= 2 }).await;
         running.stop().await;
         sandbox.assert_stored_exactly(["late-parked", "late-leased"].map(String::from)).await;

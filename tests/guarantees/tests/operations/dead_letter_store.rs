@@ -11,7 +11,7 @@ use inbox_guarantees::{
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{
-    Admin, AdminError, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter, Page,
+    Admin, AdminError, DeadLetterEntry, DeadLetterReason, DeadLetterState, Filter, Operator, Page,
     ReplayOutcome,
 };
 use inbox_runtime::config::Retention;
@@ -112,7 +112,10 @@ fn assert_needs_force(result: Result<ReplayOutcome, AdminError>, explanation: &s
 }
 
 /// Makes all claims and dead letters 16 days old, and runs the purge.
-async fn purge_after_the_retention<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<Db>) {
+async fn purge_after_the_retention<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    admin: &Admin<Db, Operator>,
+) {
     let then = Db::in_seconds(-16 * 24 * 3600);
     for (table, time) in [
         ("inbox_processed_messages", "received_at"),
@@ -123,7 +126,7 @@ async fn purge_after_the_retention<Db: TestDatabase>(sandbox: &Sandbox<Db>, admi
             .await;
     }
     admin
-        .purge(&Filter::new().all_consumers(), "ada", |_| {})
+        .purge(&Filter::new().all_consumers(), |_| {})
         .await
         .unwrap();
 }
@@ -224,13 +227,10 @@ on_each_database_tiered!(
         // Removing entries from one page does not shift the next.
         let first = dead_letters.list(&new()).await.unwrap();
         assert_eq!(
-            dead_letters.replay(newest_first[0], "ada").await.unwrap(),
+            dead_letters.replay(newest_first[0]).await.unwrap(),
             ReplayOutcome::Queued
         );
-        dead_letters
-            .discard(first.next.unwrap(), "ada")
-            .await
-            .unwrap();
+        dead_letters.discard(first.next.unwrap()).await.unwrap();
         let second = dead_letters
             .list(&new().after(first.next.unwrap()))
             .await
@@ -373,11 +373,12 @@ on_each_database_tiered!(
             .await;
         let dead_letters = sandbox.admin().await.dead_letters();
         assert_eq!(
-            dead_letters.replay(id, "ada").await.unwrap(),
+            dead_letters.replay(id).await.unwrap(),
             ReplayOutcome::Queued
         );
+        let grace = sandbox.admin().await.as_operator("grace");
         assert_eq!(
-            dead_letters.replay(id, "grace").await.unwrap(),
+            grace.dead_letters().replay(id).await.unwrap(),
             ReplayOutcome::AlreadyQueued
         );
 
@@ -434,12 +435,12 @@ on_each_database_tiered!(
             let id = keeper
                 .keep(DeadLetterReason::Rejected, &order(&format!("m-{round}")))
                 .await;
-            let dead_letters = Arc::new(sandbox.admin().await.dead_letters());
+            let admin = sandbox.admin().await;
             let replays = (0..8).map(|number| {
-                let dead_letters = Arc::clone(&dead_letters);
-                tokio::spawn(
-                    async move { dead_letters.replay(id, &format!("operator {number}")).await },
-                )
+                let dead_letters = admin
+                    .as_operator(&format!("operator {number}"))
+                    .dead_letters();
+                tokio::spawn(async move { dead_letters.replay(id).await })
             });
             let mut answers: Vec<ReplayOutcome> = join_all(replays)
                 .await
@@ -449,7 +450,7 @@ on_each_database_tiered!(
             answers.sort_by_key(|answer| *answer != ReplayOutcome::Queued);
             assert_eq!(answers[0], ReplayOutcome::Queued);
             assert_eq!(answers[1..], [ReplayOutcome::AlreadyQueued; 7]);
-            assert_eq!(dead_letters.get(id).await.unwrap().entry.replays, 1);
+            assert_eq!(admin.dead_letters().get(id).await.unwrap().entry.replays, 1);
         }
         assert_eq!(waiting(&sandbox).await.len(), 5);
     }
@@ -463,7 +464,7 @@ on_each_database_tiered!(
         process(&sandbox, "m-1").await;
         let before = dead_letters.get(id).await.unwrap();
         assert_eq!(
-            dead_letters.replay(id, "ada").await.unwrap(),
+            dead_letters.replay(id).await.unwrap(),
             ReplayOutcome::Duplicate
         );
         assert_eq!(dead_letters.get(id).await.unwrap(), before);
@@ -493,7 +494,7 @@ on_each_database_tiered!(
                 "{begin}; INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('{id}', 'billing')"
             );
             Db::run(&elsewhere, &claim).await;
-            let replay = tokio::spawn(async move { dead_letters.replay(entry, "ada").await });
+            let replay = tokio::spawn(async move { dead_letters.replay(entry).await });
             Db::until_one_waits(&sandbox.pool).await;
             assert!(
                 !replay.is_finished(),
@@ -520,7 +521,7 @@ on_each_database_tiered!(
         let mut answers = Vec::new();
         for id in ["m-1", "m-2", "m-3"] {
             let entry = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
-            answers.push(dead_letters.replay(entry, "ada").await.unwrap());
+            answers.push(dead_letters.replay(entry).await.unwrap());
             let is_open = dead_letters.get(entry).await.unwrap().entry.is_open();
             assert_eq!(is_open, id != "m-1", "{id}");
             assert_eq!(
@@ -564,7 +565,7 @@ on_each_database_tiered!(
         let dead_letters = sandbox.admin().await.dead_letters();
         for replays in 1..3 {
             assert_eq!(
-                dead_letters.replay(id, "ada").await.unwrap(),
+                dead_letters.replay(id).await.unwrap(),
                 ReplayOutcome::Queued
             );
             sandbox.run("DELETE FROM inbox_messages").await;
@@ -606,7 +607,7 @@ on_each_database_tiered!(
         keeper.keep_as(&held, ExistingEntry::Leave).await;
         assert_eq!(dead_letters.get(id).await.unwrap(), before);
         assert_eq!(
-            dead_letters.replay(id, "ada").await.unwrap(),
+            dead_letters.replay(id).await.unwrap(),
             ReplayOutcome::Queued
         );
         keeper.keep_as(&held, ExistingEntry::Leave).await;
@@ -629,7 +630,7 @@ on_each_database_tiered!(
         ] {
             let id = keeper.keep(reason, &order(message)).await;
             process(&sandbox, message).await;
-            let error = dead_letters.replay(id, "ada").await.unwrap_err();
+            let error = dead_letters.replay(id).await.unwrap_err();
             assert!(matches!(error, AdminError::NeedsForce { .. }), "{error:?}");
             for word in [&id.to_string(), reason.as_str(), "force_replay"] {
                 assert!(error.to_string().contains(word), "{error}");
@@ -638,7 +639,7 @@ on_each_database_tiered!(
             assert_eq!(sandbox.claims(message).await, 1);
 
             assert_eq!(
-                dead_letters.force_replay(id, "ada").await.unwrap(),
+                dead_letters.force_replay(id).await.unwrap(),
                 ReplayOutcome::Queued
             );
             assert_eq!(
@@ -648,11 +649,11 @@ on_each_database_tiered!(
             );
             assert!(!dead_letters.get(id).await.unwrap().entry.is_open());
             assert_eq!(
-                dead_letters.force_replay(id, "ada").await.unwrap(),
+                dead_letters.force_replay(id).await.unwrap(),
                 ReplayOutcome::AlreadyQueued
             );
             assert_eq!(
-                dead_letters.replay(id, "ada").await.unwrap(),
+                dead_letters.replay(id).await.unwrap(),
                 ReplayOutcome::Duplicate
             );
         }
@@ -663,7 +664,7 @@ on_each_database_tiered!(
                    VALUES ('billing', 'm-3', 'orders', '{}', '')";
         sandbox.run(sql).await;
         assert_eq!(
-            dead_letters.force_replay(id, "ada").await.unwrap(),
+            dead_letters.force_replay(id).await.unwrap(),
             ReplayOutcome::AlreadyQueued
         );
         assert_eq!(sandbox.claims("m-3").await, 1);
@@ -688,11 +689,11 @@ on_each_database_tiered!(
             letter.recipients = Some("audit billing");
             let id = keeper.keep_as(&letter, ExistingEntry::Reopen).await;
             assert_eq!(
-                dead_letters.replay(id, "ada").await.unwrap(),
+                dead_letters.replay(id).await.unwrap(),
                 ReplayOutcome::Queued
             );
             assert_eq!(
-                dead_letters.replay(id, "ada").await.unwrap(),
+                dead_letters.replay(id).await.unwrap(),
                 ReplayOutcome::AlreadyQueued
             );
             expected.extend(
@@ -721,8 +722,8 @@ on_each_database_tiered!(
             .await;
         for (id, other) in [(first, second), (second, first)] {
             for refused in [
-                dead_letters.replay(id, "ada").await,
-                dead_letters.force_replay(id, "ada").await,
+                dead_letters.replay(id).await,
+                dead_letters.force_replay(id).await,
             ] {
                 let error = refused.unwrap_err();
                 assert!(matches!(error, AdminError::Conflict { .. }), "{error:?}");
@@ -734,14 +735,14 @@ on_each_database_tiered!(
             2,
             "a rejected replay keeps the attempt count"
         );
-        dead_letters.discard(first, "ada").await.unwrap();
+        dead_letters.discard(first).await.unwrap();
         assert_eq!(
             sandbox.attempts("m-1").await,
             2,
             "the attempts still apply to the other dead letter"
         );
         assert_eq!(
-            dead_letters.replay(second, "ada").await.unwrap(),
+            dead_letters.replay(second).await.unwrap(),
             ReplayOutcome::Queued
         );
         assert_eq!(
@@ -763,7 +764,7 @@ on_each_database_tiered!(
             )
             .await;
         assert_eq!(
-            dead_letters.replay(third, "ada").await.unwrap(),
+            dead_letters.replay(third).await.unwrap(),
             ReplayOutcome::Queued
         );
     }
@@ -775,7 +776,7 @@ on_each_database_tiered!(
         let dead_letters = sandbox.admin().await.dead_letters();
         for id in ["m-1", "m-2"] {
             let id = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
-            dead_letters.replay(id, "ada").await.unwrap();
+            dead_letters.replay(id).await.unwrap();
         }
         // Runs after the first discard, when both have been selected.
         let fail_again = |progress: inbox_runtime::admin::Progress| {
@@ -791,7 +792,7 @@ on_each_database_tiered!(
             .all_consumers()
             .state(DeadLetterState::Replayed);
         let report = dead_letters
-            .discard_all(&replayed, "ada", fail_again)
+            .discard_all(&replayed, fail_again)
             .await
             .unwrap();
         assert!(
@@ -813,11 +814,11 @@ on_each_database_tiered!(
         let dead_letters = sandbox.admin().await.dead_letters();
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
         let other = keeper.keep(DeadLetterReason::Rejected, &order("m-2")).await;
-        dead_letters.discard(id, "ada").await.unwrap();
+        dead_letters.discard(id).await.unwrap();
         for error in [
-            dead_letters.discard(id, "ada").await.map(drop).unwrap_err(),
+            dead_letters.discard(id).await.map(drop).unwrap_err(),
             dead_letters.get(id).await.map(drop).unwrap_err(),
-            dead_letters.replay(id, "ada").await.map(drop).unwrap_err(),
+            dead_letters.replay(id).await.map(drop).unwrap_err(),
         ] {
             assert!(
                 matches!(error, AdminError::DeadLetterNotFound { id: unknown } if unknown == id),
@@ -828,7 +829,7 @@ on_each_database_tiered!(
         assert_eq!(sandbox.attempts("m-1").await, 0);
         assert_eq!(sandbox.attempts("m-2").await, 2);
         dead_letters.get(other).await.unwrap();
-        dead_letters.forget(id, "ada").await.unwrap();
+        dead_letters.forget(id).await.unwrap();
 
         let inbox = sandbox.inbox().serve(charge::handler());
         let running = inbox.start().await;
@@ -845,13 +846,13 @@ on_each_database_tiered!(
 
         // Failures counted after a replay belong to the replayed message, so a discard keeps them.
         assert_eq!(
-            dead_letters.replay(other, "ada").await.unwrap(),
+            dead_letters.replay(other).await.unwrap(),
             ReplayOutcome::Queued
         );
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
                    VALUES ('m-2', 'billing', 1, 'x')";
         sandbox.run(sql).await;
-        dead_letters.discard(other, "ada").await.unwrap();
+        dead_letters.discard(other).await.unwrap();
         assert_eq!(sandbox.attempts("m-2").await, 1);
         assert_eq!(waiting(&sandbox).await, ["billing|m-2|orders|pending"]);
     }
@@ -872,7 +873,7 @@ on_each_database_tiered!(
         }
         process(&sandbox, "m-4").await;
         assert_eq!(
-            dead_letters.replay(all[0], "ada").await.unwrap(),
+            dead_letters.replay(all[0]).await.unwrap(),
             ReplayOutcome::Queued
         );
         let bystander = Envelope::new("x").id("m-x");
@@ -884,7 +885,7 @@ on_each_database_tiered!(
 
         let (query, mut seen) = (Filter::new().all_consumers().source("orders"), Vec::new());
         let report = dead_letters
-            .replay_all(&query, "ada", |progress| seen.push(progress.to_string()))
+            .replay_all(&query, |progress| seen.push(progress.to_string()))
             .await
             .unwrap();
         assert_eq!((report.changed, report.skipped), (50, 1));
@@ -907,7 +908,7 @@ on_each_database_tiered!(
 
         // Nothing is done twice.
         let again = dead_letters
-            .replay_all(&query.state(DeadLetterState::All), "grace", |_| {})
+            .replay_all(&query.state(DeadLetterState::All), |_| {})
             .await
             .unwrap();
         assert_eq!(
@@ -917,7 +918,7 @@ on_each_database_tiered!(
         let none = Filter::new().all_consumers().source("nowhere");
         assert_eq!(
             dead_letters
-                .replay_all(&none, "ada", |_| unreachable!())
+                .replay_all(&none, |_| unreachable!())
                 .await
                 .unwrap()
                 .changed,
@@ -956,6 +957,7 @@ on_each_database_tiered!(
         let letters = Admin::open(pool, &Tables::default())
             .await
             .unwrap()
+            .as_operator("ada")
             .dead_letters();
         let billing = Filter::new().consumer("billing");
 
@@ -963,7 +965,7 @@ on_each_database_tiered!(
         tokio::select! {
             biased;
             () = interrupt.notified() => {}
-            _ = letters.replay_all(&billing, "ada", |it| if it.done == 10 { interrupt.notify_one() }) => unreachable!(),
+            _ = letters.replay_all(&billing, |it| if it.done == 10 { interrupt.notify_one() }) => unreachable!(),
         }
         let queued = sandbox
             .count("inbox_messages WHERE status = 'pending'")
@@ -971,7 +973,7 @@ on_each_database_tiered!(
         assert!((10..20).contains(&queued), "{queued}");
 
         checkouts.store(0, Ordering::SeqCst);
-        let report = letters.replay_all(&billing, "ada", |_| {}).await.unwrap();
+        let report = letters.replay_all(&billing, |_| {}).await.unwrap();
         assert!(
             checkouts.load(Ordering::SeqCst) < 10,
             "{checkouts:?} connections were used"
@@ -997,7 +999,7 @@ on_each_database_tiered!(
         assert_eq!(sandbox.ledger_total().await, 157);
 
         let report = letters
-            .discard_all(&billing.state(DeadLetterState::All), "ada", |_| {})
+            .discard_all(&billing.state(DeadLetterState::All), |_| {})
             .await
             .unwrap();
         assert_eq!(report.to_string(), "161 changed, 0 skipped, 0 failed");
@@ -1047,18 +1049,15 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(5).await;
         let keeper = Keeper::new(&sandbox).await;
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-1")).await;
-        let dead_letters = sandbox.admin().await.dead_letters();
+        let admin = sandbox.admin().await;
         for by in ["", "  ", "a\0", &"x".repeat(256)] {
+            let dead_letters = admin.as_operator(by).dead_letters();
             for error in [
-                dead_letters.replay(id, by).await.map(drop).unwrap_err(),
+                dead_letters.replay(id).await.map(drop).unwrap_err(),
+                dead_letters.force_replay(id).await.map(drop).unwrap_err(),
+                dead_letters.discard(id).await.map(drop).unwrap_err(),
                 dead_letters
-                    .force_replay(id, by)
-                    .await
-                    .map(drop)
-                    .unwrap_err(),
-                dead_letters.discard(id, by).await.map(drop).unwrap_err(),
-                dead_letters
-                    .replay_all(&Filter::new().all_consumers(), by, |_| {})
+                    .replay_all(&Filter::new().all_consumers(), |_| {})
                     .await
                     .map(drop)
                     .unwrap_err(),
@@ -1066,10 +1065,11 @@ on_each_database_tiered!(
                 assert!(matches!(error, AdminError::InvalidText { .. }), "{error:?}");
             }
         }
-        assert!(dead_letters.get(id).await.unwrap().entry.is_open());
         let longest = "é".repeat(127);
+        let dead_letters = admin.as_operator(&longest).dead_letters();
+        assert!(dead_letters.get(id).await.unwrap().entry.is_open());
         assert_eq!(
-            dead_letters.replay(id, &longest).await.unwrap(),
+            dead_letters.replay(id).await.unwrap(),
             ReplayOutcome::Queued
         );
         assert_eq!(
@@ -1122,7 +1122,7 @@ on_each_database_tiered!(
         // The handler is still broken, so the message uses a full set of attempts and its entry is reopened.
         let before = handler.runs.load(Ordering::SeqCst);
         assert_eq!(
-            dead_letters.replay(id, "ada").await.unwrap(),
+            dead_letters.replay(id).await.unwrap(),
             ReplayOutcome::Queued
         );
         eventually("it failed again", is_open).await;
@@ -1137,8 +1137,9 @@ on_each_database_tiered!(
         assert_eq!(sandbox.ledger_rows("m-9").await, 0);
 
         handler.is_repaired.store(true, Ordering::SeqCst);
+        let grace = sandbox.admin().await.as_operator("grace");
         assert_eq!(
-            dead_letters.replay(id, "grace").await.unwrap(),
+            grace.dead_letters().replay(id).await.unwrap(),
             ReplayOutcome::Queued
         );
         eventually("it is processed", || async {
@@ -1148,7 +1149,7 @@ on_each_database_tiered!(
         sandbox.until_count(0, "inbox_messages").await;
         let runs = handler.runs.load(Ordering::SeqCst);
         assert_eq!(
-            dead_letters.replay(id, "ada").await.unwrap(),
+            dead_letters.replay(id).await.unwrap(),
             ReplayOutcome::Duplicate
         );
         let entry = dead_letters.get(id).await.unwrap().entry;
@@ -1194,7 +1195,7 @@ on_each_database_tiered!(
         );
         // There is no handler yet, so the entry is reopened.
         assert_eq!(
-            dead_letters.replay(entry.id, "ada").await.unwrap(),
+            dead_letters.replay(entry.id).await.unwrap(),
             ReplayOutcome::Queued
         );
         sandbox.until_count(0, "inbox_messages").await;
@@ -1212,18 +1213,15 @@ on_each_database_tiered!(
             .serve(charge_second_version::handler());
         let running = both.start().await;
         assert_eq!(
-            dead_letters.replay(entry.id, "ada").await.unwrap(),
+            dead_letters.replay(entry.id).await.unwrap(),
             ReplayOutcome::Queued
         );
         sandbox.until_count(0, "inbox_messages").await;
         sandbox.assert_stored_once("m-1").await;
         // This dead letter names no claim, so a replay cannot check for one, and a forced replay deletes none.
-        assert_needs_force(
-            dead_letters.replay(entry.id, "ada").await,
-            "already replayed",
-        );
+        assert_needs_force(dead_letters.replay(entry.id).await, "already replayed");
         assert_eq!(
-            dead_letters.force_replay(entry.id, "ada").await.unwrap(),
+            dead_letters.force_replay(entry.id).await.unwrap(),
             ReplayOutcome::Queued
         );
         sandbox.until_count(0, "inbox_messages").await;
@@ -1248,18 +1246,17 @@ on_each_database_tiered!(
             .serve(charge::handler())
             .retention(Retention::default().purge(None));
         let built = builder.build().await.unwrap();
-        let (admin, running) = (built.admin(), Running::start(built));
+        let (admin, running) = (built.admin().as_operator("ada"), Running::start(built));
         let dead_letters = admin.dead_letters();
-        dead_letters.replay(id, "ada").await.unwrap();
+        dead_letters.replay(id).await.unwrap();
         sandbox.until_count(0, "inbox_messages").await;
         purge_after_the_retention(&sandbox, &admin).await;
         assert_eq!(sandbox.claims("m-1").await, 0);
 
-        assert_needs_force(dead_letters.replay(id, "ada").await, "already replayed");
+        assert_needs_force(dead_letters.replay(id).await, "already replayed");
         let report = dead_letters
             .replay_all(
                 &Filter::new().all_consumers().state(DeadLetterState::All),
-                "ada",
                 |_| {},
             )
             .await
@@ -1272,7 +1269,7 @@ on_each_database_tiered!(
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
 
         assert_eq!(
-            dead_letters.force_replay(id, "ada").await.unwrap(),
+            dead_letters.force_replay(id).await.unwrap(),
             ReplayOutcome::Queued
         );
         sandbox.until_count(0, "inbox_messages").await;
@@ -1313,12 +1310,12 @@ on_each_database_tiered!(
             .build()
             .await
             .unwrap();
-        let (admin, running) = (built.admin(), Running::start(built));
+        let (admin, running) = (built.admin().as_operator("ada"), Running::start(built));
         sandbox.deliver(envelope.clone()).await;
         purge_after_the_retention(&sandbox, &admin).await;
         for id in [unrouted, unidentified] {
             assert_needs_force(
-                admin.dead_letters().replay(id, "ada").await,
+                admin.dead_letters().replay(id).await,
                 "older than the retention",
             );
         }
@@ -1334,7 +1331,7 @@ on_each_database_tiered!(
             .keep(DeadLetterReason::NoOrderingKey, &order("m-2"))
             .await;
         assert_needs_force(
-            admin.dead_letters().replay(late_copy, "ada").await,
+            admin.dead_letters().replay(late_copy).await,
             "was processed",
         );
         assert_eq!(waiting(&sandbox).await, ["billing|m-2|orders|done"]);
@@ -1382,18 +1379,18 @@ on_each_database_tiered!(
         let operators = ["ada", "grace", "joan"].map(|by| {
             let (sandbox, all) = (&sandbox, &all);
             async move {
-                let dead_letters = sandbox.admin().await.dead_letters();
+                let dead_letters = sandbox.admin().await.as_operator(by).dead_letters();
                 let (mut queued, mut discarded) = (0, 0);
                 for (number, id) in all.iter().enumerate() {
                     if number % 3 == 0 {
-                        match dead_letters.discard(*id, by).await {
+                        match dead_letters.discard(*id).await {
                             Ok(()) => discarded += 1,
                             Err(error) => assert!(
                                 matches!(error, AdminError::DeadLetterNotFound { .. }),
                                 "{error:?}"
                             ),
                         }
-                    } else if dead_letters.replay(*id, by).await.unwrap() == ReplayOutcome::Queued {
+                    } else if dead_letters.replay(*id).await.unwrap() == ReplayOutcome::Queued {
                         queued += 1;
                     }
                     // The broker also delivers copies.
@@ -1426,7 +1423,7 @@ on_each_database_tiered!(
         // If a copy was processed first, the entry stays open and its replay is a duplicate.
         for entry in dead_letters.list(&Filter::new()).await.unwrap().entries {
             assert_eq!(
-                dead_letters.replay(entry.id, "ada").await.unwrap(),
+                dead_letters.replay(entry.id).await.unwrap(),
                 ReplayOutcome::Duplicate
             );
         }

@@ -52,7 +52,7 @@ fn keyed(id: &str, key: &str) -> Envelope {
 
 async fn purge<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
     let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-    admin.purge(&all, "ada", drop).await.unwrap();
+    admin.purge(&all, drop).await.unwrap();
 }
 
 on_each_database_tiered!(
@@ -144,7 +144,7 @@ on_each_database_tiered!(
         let blocked = admin.messages().blocked(&all).await.unwrap();
         assert_eq!(blocked.entries.len(), 1);
         let first = all.message_ids(["m-00"]);
-        assert_eq!(Box::pin(admin.erase(&first, "ada")).await.unwrap(), 2);
+        assert_eq!(Box::pin(admin.erase(&first)).await.unwrap(), 2);
 
         // Nothing but the poll tells the processes that this row is due.
         sandbox
@@ -251,7 +251,7 @@ on_each_database_tiered!(
 
         purge(&sandbox).await;
         let letters = sandbox.admin().await.dead_letters();
-        letters.discard(2, "ada").await.unwrap_err();
+        letters.discard(2).await.unwrap_err();
         assert_eq!(sandbox.ledger().await, ["m-1"]);
         for (table, count) in [("messages", 1), ("outbox", 1), ("dead_letters", 2)] {
             let kept =
@@ -276,12 +276,12 @@ on_each_database_tiered!(
         assert_eq!(sandbox.ledger_total().await, 0);
         assert_eq!(sandbox.dead_letters().await, ["half_applied"]);
         let letters = sandbox.admin().await.dead_letters();
-        let refused = letters.replay(1, "ada").await;
+        let refused = letters.replay(1).await;
         assert!(
             matches!(refused, Err(AdminError::NeedsForce { .. })),
             "{refused:?}"
         );
-        letters.force_replay(1, "ada").await.unwrap();
+        letters.force_replay(1).await.unwrap();
         sandbox.until_count(1, "ledger").await;
         running.stop().await;
         sandbox.assert_stored_once("m-1").await;

@@ -34,7 +34,12 @@ on_each_database_tiered!(
         };
         let earlier = build().await.unwrap();
         assert_eq!(earlier.process(order("m-1")).await, Ok(Outcome::Processed));
-        earlier.admin().pause("billing", "ada").await.unwrap();
+        earlier
+            .admin()
+            .as_operator("ada")
+            .pause("billing")
+            .await
+            .unwrap();
 
         let (later, paused) = (build().await.unwrap(), Ok(Outcome::Retry(POLL)));
         assert_eq!(later.process(order("m-2")).await, paused);
@@ -45,7 +50,12 @@ on_each_database_tiered!(
         assert_eq!(earlier.process(order("m-2")).await, paused);
         assert_eq!(sandbox.ledger_total().await, 1);
 
-        earlier.admin().resume("billing", "ada").await.unwrap();
+        earlier
+            .admin()
+            .as_operator("ada")
+            .resume("billing")
+            .await
+            .unwrap();
         eventually("it resumes", || async {
             later.process(order("m-2")).await == Ok(Outcome::Processed)
         })
@@ -63,13 +73,13 @@ on_each_database_tiered!(
             .build()
             .await
             .unwrap();
-        let (admin, running) = (inbox.admin(), Running::start(inbox));
+        let (admin, running) = (inbox.admin().as_operator("ada"), Running::start(inbox));
         sandbox.publish(order("m-1"));
         eventually("it is delivered", || async {
             sandbox.broker.queue_state("orders").ready == 0
         })
         .await;
-        admin.pause("billing", "ada").await.unwrap();
+        admin.pause("billing").await.unwrap();
         eventually("it is settled", || async {
             !sandbox.broker.settled().is_empty()
         })
@@ -124,7 +134,7 @@ async fn the_backlog_is_counted_with_a_full_prefetch_and_during_a_pause() {
     RELEASE.notify_one();
     until_backlog(0).await;
 
-    admin.pause("billing", "ada").await.unwrap();
+    admin.pause("billing").await.unwrap();
     eventually("the pause is noticed", || async {
         let alerts = running.monitor().health().alerts;
         alerts.iter().any(|it| it.kind == AlertKind::Paused)

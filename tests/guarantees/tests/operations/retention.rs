@@ -467,7 +467,8 @@ on_each_database!(
         assert_eq!(
             billing
                 .admin()
-                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .as_operator("ada")
+                .purge(&Filter::new().all_consumers(), drop)
                 .await
                 .unwrap(),
             8
@@ -498,7 +499,13 @@ on_each_database!(
             let builder = Inbox::builder(pool.clone())
                 .register(charge::handler())
                 .register(ship::handler());
-            builder.retention(days * DAY).build().await.unwrap().admin()
+            builder
+                .retention(days * DAY)
+                .build()
+                .await
+                .unwrap()
+                .admin()
+                .as_operator("ada")
         };
         claims(pool, "m", 1, "20 * 86400").await;
         deploy(31).await;
@@ -511,17 +518,17 @@ on_each_database!(
         );
         assert_eq!(
             admin
-                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .purge(&Filter::new().all_consumers(), drop)
                 .await
                 .unwrap(),
             0
         );
 
-        admin.reset_retention("billing", "ada").await.unwrap();
+        admin.reset_retention("billing").await.unwrap();
         deploy(15).await;
         assert_eq!(
             admin
-                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .purge(&Filter::new().all_consumers(), drop)
                 .await
                 .unwrap(),
             0,
@@ -534,7 +541,7 @@ on_each_database!(
         Db::run(pool, &later).await;
         assert_eq!(
             admin
-                .purge(&Filter::new().all_consumers(), "ada", drop)
+                .purge(&Filter::new().all_consumers(), drop)
                 .await
                 .unwrap(),
             1
@@ -619,7 +626,8 @@ on_each_database!(
             .build()
             .await
             .unwrap()
-            .admin();
+            .admin()
+            .as_operator("ada");
         claims(pool, "old", 2, "5000000").await;
         dead_letter(pool, "", "old-1").await;
         Db::run(
@@ -642,7 +650,7 @@ on_each_database!(
         )
         .await;
         admin
-            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .purge(&Filter::new().all_consumers(), drop)
             .await
             .unwrap();
         assert_eq!(
@@ -656,7 +664,7 @@ on_each_database!(
 
         Db::run(pool, "UPDATE inbox_messages SET consumer_name = 'audit'").await;
         admin
-            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .purge(&Filter::new().all_consumers(), drop)
             .await
             .unwrap();
         assert_eq!(ids(pool, "inbox_processed_messages").await, ["old-1"]);
@@ -671,7 +679,8 @@ on_each_database!(
             .build()
             .await
             .unwrap()
-            .admin();
+            .admin()
+            .as_operator("ada");
         // One more than a batch.
         claims(pool, "old", 5001, "5000000 - n").await;
         let raise = || {
@@ -681,7 +690,7 @@ on_each_database!(
             )
         };
         admin
-            .purge(&Filter::new().all_consumers(), "ada", |_| {
+            .purge(&Filter::new().all_consumers(), |_| {
                 block_in_place(|| Handle::current().block_on(raise()))
             })
             .await

@@ -8,7 +8,9 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, all_acked, bill, environment,
     eventually, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{Admin, AdminError, BlockedKey, Filter, ReplayOutcome, RerunRequest};
+use inbox_runtime::admin::{
+    Admin, AdminError, BlockedKey, Filter, Operator, ReplayOutcome, RerunRequest,
+};
 use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::schema::Tables;
@@ -21,9 +23,9 @@ use tokio::sync::Notify;
 
 const DAY: i64 = 24 * 60 * 60;
 const FAIL: [Step; 1] = [Step::Fail("the account is closed")];
-const REQUEST: RerunRequest<'_> = RerunRequest::new("fix-1", "ada", "the VAT was wrong");
+const REQUEST: RerunRequest<'_> = RerunRequest::new("fix-1", "the VAT was wrong");
 
-async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db>) {
+async fn opened<Db: TestDatabase>() -> (Sandbox<Db>, Admin<Db, Operator>) {
     let sandbox = Db::fresh(8).await;
     let admin = sandbox.admin().await;
     (sandbox, admin)
@@ -72,7 +74,7 @@ async fn ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> String {
     sandbox.ledger().await.join(" ")
 }
 
-async fn the_blocked<Db: TestDatabase>(admin: &Admin<Db>) -> BlockedKey {
+async fn the_blocked<Db: TestDatabase>(admin: &Admin<Db, Operator>) -> BlockedKey {
     let mut page = admin.messages().blocked(&Filter::new()).await.unwrap();
     assert_eq!((page.entries.len(), page.next), (1, None), "{page:?}");
     page.entries.remove(0)
@@ -139,21 +141,17 @@ on_each_database_tiered!(
             letter = entry.id.into();
             set(&sandbox, "b", "lost_leases = 3").await;
             assert_eq!(
-                admin.messages().resume(stopped.head, "ada").await.unwrap(),
+                admin.messages().resume(stopped.head).await.unwrap(),
                 ReplayOutcome::Queued
             );
         }
         assert_eq!(ledger(&sandbox).await, "a b c d");
         assert_eq!(
-            admin.dead_letters().replay(letter, "ada").await.unwrap(),
+            admin.dead_letters().replay(letter).await.unwrap(),
             ReplayOutcome::Duplicate
         );
         assert_eq!(
-            admin
-                .dead_letters()
-                .force_replay(letter, "ada")
-                .await
-                .unwrap(),
+            admin.dead_letters().force_replay(letter).await.unwrap(),
             ReplayOutcome::Queued
         );
         assert_eq!(ledger(&sandbox).await, "a b c d b");
@@ -167,9 +165,9 @@ on_each_database_tiered!(
         let stage = received(&sandbox, Script::default().once("a", FAIL).once("c", FAIL)).await;
         assert_eq!(ledger(&sandbox).await, "");
         let a = the_blocked(&admin).await;
-        admin.messages().skip(a.head, "ada").await.unwrap();
+        admin.messages().skip(a.head).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b");
-        let again = admin.messages().skip(a.head, "ada").await;
+        let again = admin.messages().skip(a.head).await;
         assert!(
             matches!(again, Err(AdminError::NotBlocked { .. })),
             "{again:?}"
@@ -177,17 +175,17 @@ on_each_database_tiered!(
 
         let a = a.dead_letter.unwrap().id;
         for answer in [ReplayOutcome::Queued, ReplayOutcome::AlreadyQueued] {
-            assert_eq!(admin.dead_letters().replay(a, "ada").await.unwrap(), answer);
+            assert_eq!(admin.dead_letters().replay(a).await.unwrap(), answer);
         }
-        admin.dead_letters().discard(a, "ada").await.unwrap();
+        admin.dead_letters().discard(a).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b");
 
         let c = the_blocked(&admin).await.dead_letter.unwrap().id;
-        admin.dead_letters().discard(c, "ada").await.unwrap();
+        admin.dead_letters().discard(c).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "b a d");
         stage.deliver("c").await;
         assert_eq!(ledger(&sandbox).await, "b a d");
-        admin.dead_letters().forget(c, "ada").await.unwrap();
+        admin.dead_letters().forget(c).await.unwrap();
         stage.deliver("c").await;
         assert_eq!(ledger(&sandbox).await, "b a d c");
         stage.stop().await;
@@ -208,7 +206,7 @@ on_each_database_tiered!(
         assert_eq!(ledger(&sandbox).await, "a b c d");
         admin
             .dead_letters()
-            .replay_all(&Filter::new().all_consumers(), "ada", |_| {})
+            .replay_all(&Filter::new().all_consumers(), |_| {})
             .await
             .unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e");
@@ -239,7 +237,7 @@ on_each_database_tiered!(
             .execute(&mut *other)
             .await
             .unwrap();
-        let skip = tokio::spawn(async move { admin.messages().skip(head, "ada").await });
+        let skip = tokio::spawn(async move { admin.messages().skip(head).await });
         Db::until_one_waits(&sandbox.pool).await;
         other.rollback().await.unwrap();
         skip.await.unwrap().unwrap();
@@ -262,11 +260,7 @@ on_each_database_tiered!(
             .await
             .unwrap()
             .entries;
-        admin
-            .dead_letters()
-            .discard(letters[0].id, "ada")
-            .await
-            .unwrap();
+        admin.dead_letters().discard(letters[0].id).await.unwrap();
         assert_eq!(ledger(&sandbox).await, "");
         assert_eq!(
             the_blocked(&admin).await.dead_letter.as_ref(),
@@ -297,7 +291,7 @@ on_each_database_tiered!(
             (first.entries.len(), second.entries.len(), second.next),
             (50, 1, None)
         );
-        let resumed = admin.messages().resume(second.entries[0].head, "ada").await;
+        let resumed = admin.messages().resume(second.entries[0].head).await;
         assert!(
             matches!(resumed, Err(AdminError::NoDeadLetter { .. })),
             "{resumed:?}"
@@ -335,18 +329,15 @@ on_each_database_tiered!(
         );
         admin
             .messages()
-            .resume(the_blocked(&admin).await.head, "ada")
+            .resume(the_blocked(&admin).await.head)
             .await
             .unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d a c d");
 
         let again = admin
+            .as_operator("bob")
             .messages()
-            .rerun(
-                &filter,
-                RerunRequest::new(REQUEST.id, "bob", REQUEST.reason),
-                |_| {},
-            )
+            .rerun(&filter, REQUEST, |_| {})
             .await
             .unwrap();
         assert_eq!(
@@ -355,7 +346,7 @@ on_each_database_tiered!(
         );
         assert_eq!(
             (&*again.record.by, &*again.record.reason),
-            (REQUEST.by, REQUEST.reason)
+            ("ada", REQUEST.reason)
         );
         let log = admin.audit_log(10).await.unwrap();
         let first = log
@@ -503,21 +494,18 @@ on_each_database_tiered!(
             (
                 "message_type",
                 messages
-                    .retry_now(&new().message_type("OrderPaid"), "ada", |_| {})
+                    .retry_now(&new().message_type("OrderPaid"), |_| {})
                     .await
                     .unwrap_err(),
             ),
             (
                 "id",
-                letters
-                    .replay_all(&new().id(1), "ada", |_| {})
-                    .await
-                    .unwrap_err(),
+                letters.replay_all(&new().id(1), |_| {}).await.unwrap_err(),
             ),
             (
                 "limit",
                 letters
-                    .discard_all(&new().limit(1), "ada", |_| {})
+                    .discard_all(&new().limit(1), |_| {})
                     .await
                     .unwrap_err(),
             ),
@@ -540,14 +528,19 @@ on_each_database_tiered!(
             .rerun(&Filter::new().all_consumers(), REQUEST, |_| {})
             .await
             .unwrap();
-        admin.outbox().retry_all("bob").await.unwrap();
+        admin.as_operator("bob").outbox().retry_all().await.unwrap();
         sandbox
             .run(&format!(
                 "UPDATE inbox_audit SET started_at = {}",
                 Db::in_seconds(-91 * DAY)
             ))
             .await;
-        let error = admin.dead_letters().discard(7, "grace").await.unwrap_err();
+        let error = admin
+            .as_operator("grace")
+            .dead_letters()
+            .discard(7)
+            .await
+            .unwrap_err();
         let log = admin.audit_log(10).await.unwrap();
         assert_eq!(
             Vec::from_iter(log.iter().map(|entry| &*entry.by)),
@@ -629,6 +622,7 @@ async fn a_rerun_works_behind_a_transaction_pooler() {
     let admin = Admin::open(pool, &Tables::default()).await;
     admin
         .unwrap()
+        .as_operator("ada")
         .messages()
         .rerun(&all, REQUEST, |_| {})
         .await

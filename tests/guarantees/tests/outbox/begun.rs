@@ -82,9 +82,9 @@ on_each_database!(
 
         let messages = sandbox.admin().await.messages();
         let change = Reassignment::new("billing", "orders").to_consumer("payments");
-        let report = messages.reassign(&change, "ada").await.unwrap().to_string();
+        let report = messages.reassign(&change).await.unwrap().to_string();
         let moved = Filter::new().consumer("payments");
-        messages.retry_now(&moved, "ada", drop).await.unwrap();
+        messages.retry_now(&moved, drop).await.unwrap();
         sandbox
             .until_count(
                 0,

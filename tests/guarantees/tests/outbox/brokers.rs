@@ -45,7 +45,7 @@ on_each_database_tiered!(
             producer
                 .outbox()
                 .await
-                .accept_broker(&other.broker_name(), "ada")
+                .accept_broker(&other.broker_name())
                 .await
                 .unwrap()
         );

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
 };
-use inbox_runtime::admin::{Admin, Filter, RerunRequest};
+use inbox_runtime::admin::{Admin, Filter, Operator, RerunRequest};
 use inbox_runtime::extract::{Attempt, IdempotencyKey};
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{
@@ -78,7 +78,7 @@ on_each_database!(
         announce(order, tx, broken).await
     }
 
-    async fn admin(producer: &Producer<Db>) -> Admin<Db> {
+    async fn admin(producer: &Producer<Db>) -> Admin<Db, Operator> {
         producer.sandbox.admin().await
     }
 
@@ -98,21 +98,21 @@ on_each_database!(
         let letters = admin(&producer).await.dead_letters();
         let running = inbox().relay(producer.post.clone()).start().await;
         // This database does not know that the message was processed, so forcing changes nothing.
-        letters.force_replay(1, "ada").await.unwrap();
+        letters.force_replay(1).await.unwrap();
         assert_eq!(sent(&producer).await, (1, 1));
         broken.0.store(false, SeqCst);
-        letters.replay(1, "ada").await.unwrap();
+        letters.replay(1).await.unwrap();
         assert_eq!(sent(&producer).await, (1, 2));
 
         // A rerun that fails is still a rerun when its dead letter is replayed.
         broken.0.store(true, SeqCst);
-        letters.force_replay(1, "ada").await.unwrap();
+        letters.force_replay(1).await.unwrap();
         assert_eq!(sent(&producer).await, (1, 2));
         broken.0.store(false, SeqCst);
-        letters.replay(1, "ada").await.unwrap();
+        letters.replay(1).await.unwrap();
         assert_eq!(sent(&producer).await, (2, 3));
 
-        letters.force_replay(1, "ada").await.unwrap();
+        letters.force_replay(1).await.unwrap();
         assert_eq!(sent(&producer).await, (3, 4));
         running.stop().await;
     }
@@ -129,7 +129,7 @@ on_each_database!(
         assert_eq!(sent(&producer).await, (1, 1));
 
         let (admin, all) = (admin(&producer).await, Filter::new().consumer("billing"));
-        let request = |id| RerunRequest::new(id, "ada", "the VAT was wrong");
+        let request = |id| RerunRequest::new(id, "the VAT was wrong");
         admin
             .messages()
             .rerun(&all, request("first"), |_| {})
@@ -145,7 +145,7 @@ on_each_database!(
             .unwrap();
         assert_eq!(sent(&producer).await, (2, 2));
         broken.0.store(false, SeqCst);
-        admin.dead_letters().replay(1, "ada").await.unwrap();
+        admin.dead_letters().replay(1).await.unwrap();
         assert_eq!(sent(&producer).await, (3, 3));
         running.stop().await;
     }

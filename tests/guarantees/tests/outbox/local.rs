@@ -169,7 +169,7 @@ on_each_database!(
         let outbox = sandbox.admin().await.outbox();
         assert!(
             outbox
-                .unsubscribe("booked", "billing", None, "ada")
+                .unsubscribe("booked", "billing", None)
                 .await
                 .unwrap()
                 .is_some()
@@ -224,7 +224,7 @@ on_each_database!(
         let outbox = sandbox.admin().await.outbox();
         assert!(
             outbox
-                .unsubscribe("booked", "billing", Some("Refunded"), "ada")
+                .unsubscribe("booked", "billing", Some("Refunded"))
                 .await
                 .unwrap()
                 .is_some()
@@ -277,7 +277,7 @@ on_each_database!(
 
         let running = billing().register(stored::handler()).start().await;
         let outbox = sandbox.admin().await.outbox();
-        outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+        outbox.resend(&Filter::new(), drop).await.unwrap();
         until_finished(sandbox).await;
         running.stop().await;
         assert_eq!(sandbox.ledger().await, ["m-1"]);
@@ -301,7 +301,7 @@ on_each_database!(
         let cause = Filter::new().all_consumers().message_ids(["m-1"]);
         let tenant = Filter::new().all_consumers().tenant("acme");
         for filter in [&tenant, &cause] {
-            let refusal = admin.erase(filter, "ada").await;
+            let refusal = admin.erase(filter).await;
             assert!(
                 matches!(refusal, Err(AdminError::Unfinished { .. })),
                 "{refusal:?}"
@@ -316,7 +316,7 @@ on_each_database!(
         let with_payload = "inbox_messages WHERE length(payload) > 0";
         assert_eq!(sandbox.count(with_payload).await, 1);
         sandbox.run("DELETE FROM inbox_outbox").await;
-        admin.erase(&cause, "ada").await.unwrap();
+        admin.erase(&cause).await.unwrap();
         assert_eq!(sandbox.count(with_payload).await, 0);
         assert_eq!(
             sandbox.count("inbox_steps WHERE length(result) = 0").await,
@@ -367,7 +367,7 @@ on_each_database!(
             sandbox.admin().await.dead_letters(),
             Filter::new().all_consumers(),
         );
-        letters.replay_all(&all, "ada", drop).await.unwrap();
+        letters.replay_all(&all, drop).await.unwrap();
         sandbox.until_count(2, "ledger").await;
         tokio::join!(running.stop(), other_role.stop());
         assert_eq!(sandbox.ledger().await, ["m-3", "m-1"]);
@@ -419,7 +419,7 @@ on_each_database!(
         relay.stop().await;
         let head = sandbox.number("SELECT min(id) FROM inbox_messages").await;
         let messages = sandbox.admin().await.messages();
-        messages.dead_letter(head, "ada").await.unwrap();
+        messages.dead_letter(head).await.unwrap();
 
         let (one, other) = (books().start().await, books().start().await);
         sandbox.until_count(7, "ledger").await;
@@ -532,7 +532,7 @@ mod deploys {
             sandbox.admin().await.dead_letters(),
             Filter::new().all_consumers(),
         );
-        letters.replay_all(&all, "ada", drop).await.unwrap();
+        letters.replay_all(&all, drop).await.unwrap();
         until_finished(sandbox).await;
     }
 
@@ -642,7 +642,7 @@ mod deploys {
             // At first, `*` still takes the refund.
             for (name, dead_letters) in [("Refunded", 0), ("*", 2)] {
                 outbox
-                    .unsubscribe("booked", "books", Some(name), "ada")
+                    .unsubscribe("booked", "books", Some(name))
                     .await
                     .unwrap();
                 assert_eq!(sandbox.dead_letters().await.len(), dead_letters, "{name}");
@@ -667,7 +667,7 @@ mod deploys {
                 sandbox.admin().await,
             );
             old().build().await.unwrap();
-            admin.pause("neighbor", "ada").await.unwrap();
+            admin.pause("neighbor").await.unwrap();
             let old = old().start().await;
             publish(sandbox, "for-old", "Refunded").await;
             sandbox.until_count(0, UNSENT).await;
@@ -678,11 +678,11 @@ mod deploys {
 
             admin
                 .outbox()
-                .unsubscribe("booked", "neighbor", None, "ada")
+                .unsubscribe("booked", "neighbor", None)
                 .await
                 .unwrap();
             let rename = Reassignment::new("neighbor", "booked").to_consumer("books");
-            admin.messages().reassign(&rename, "ada").await.unwrap();
+            admin.messages().reassign(&rename).await.unwrap();
             until_finished(sandbox).await;
             new.stop().await;
             assert_eq!(sorted_ledger(sandbox).await, ["for-both", "for-old"]);
@@ -805,7 +805,7 @@ mod restarts {
                     publish(sandbox, id, "Paid").await;
                 }
                 other.abort();
-                outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+                outbox.resend(&Filter::new(), drop).await.unwrap();
             }
             until_finished(sandbox).await;
             steady.stop().await;

@@ -56,8 +56,8 @@ on_each_database_tiered!(
         producer.post.recover();
         several_polls().await;
         assert_eq!(producer.post.names().len(), 2);
-        outbox.retry(a.id, "ada").await.unwrap();
-        outbox.discard(b.id, "ada").await.unwrap();
+        outbox.retry(a.id).await.unwrap();
+        outbox.discard(b.id).await.unwrap();
         producer
             .post
             .expect(&["a-1", "a-2", "b-2", "c-1", "x"])
@@ -65,9 +65,9 @@ on_each_database_tiered!(
         producer.until_rows(0, "status <> 'sent'").await;
         until_cleared(&monitor, AlertKind::OutboxDeadLetters).await;
         for again in [
-            outbox.retry(a.id, "ada").await,
-            outbox.discard(a.id, "ada").await,
-            outbox.discard(b.id, "ada").await,
+            outbox.retry(a.id).await,
+            outbox.discard(a.id).await,
+            outbox.discard(b.id).await,
         ] {
             assert!(
                 matches!(again, Err(AdminError::NotInOutbox { .. })),
@@ -99,10 +99,10 @@ on_each_database_tiered!(
         producer.post.recover();
         let outbox = producer.outbox().await;
         assert!(matches!(
-            outbox.redirect("events", " ", "ada").await,
+            outbox.redirect("events", " ").await,
             Err(AdminError::InvalidText { .. })
         ));
-        assert_eq!(outbox.redirect("events", "right", "ada").await.unwrap(), 4);
+        assert_eq!(outbox.redirect("events", "right").await.unwrap(), 4);
         let running = producer.relay().start().await;
         producer
             .post
@@ -157,7 +157,7 @@ on_each_database_tiered!(
             .await;
 
         producer.post.recover();
-        assert_eq!(producer.outbox().await.retry_all("ada").await.unwrap(), 1);
+        assert_eq!(producer.outbox().await.retry_all().await.unwrap(), 1);
         producer.post.expect(&["a-2", "a-1"]).await;
         running.stop().await;
     }

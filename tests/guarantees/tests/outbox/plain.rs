@@ -60,11 +60,7 @@ on_each_database!(
         producer.until_rows(4, "status = 'sent'").await;
         producer.post.expect(&["a-1", "a-2", "a-3", "x"]).await;
         assert_eq!(
-            outbox
-                .resend(&Filter::new(), "test", drop)
-                .await
-                .unwrap()
-                .messages,
+            outbox.resend(&Filter::new(), drop).await.unwrap().messages,
             4
         );
         producer.post.until_tried("a-2", 3).await;

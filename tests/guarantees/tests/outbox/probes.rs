@@ -82,7 +82,7 @@ on_each_database_tiered!(
         producer.until_rows(40, "status = 'sent'").await;
         producer.post.fail(|_| Some(Fault::Refused));
         let (outbox, began) = (producer.outbox().await, Instant::now());
-        outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+        outbox.resend(&Filter::new(), drop).await.unwrap();
         assert_probed(&producer, 40 + 30, began).await;
 
         producer.post.recover();

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use inbox_guarantees::{Sandbox, TestDatabase};
-use inbox_runtime::admin::Outbox;
+use inbox_runtime::admin::{Operator, Outbox};
 use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{Inbox, InboxBuilder};
@@ -73,7 +73,7 @@ impl<Db: TestDatabase> Producer<Db> {
         tx.commit().await.unwrap();
     }
 
-    pub(crate) async fn outbox(&self) -> Outbox<Db> {
+    pub(crate) async fn outbox(&self) -> Outbox<Db, Operator> {
         self.sandbox.admin().await.outbox()
     }
 

@@ -17,7 +17,7 @@ on_each_database!(
             let builder = Inbox::builder(sandbox.pool.clone())
                 .relay(broker.clone())
                 .retention(Retention::default().sent(Duration::from_hours(hours)));
-            builder.build().await.unwrap().admin()
+            builder.build().await.unwrap().admin().as_operator("ada")
         };
         let two_hours_ago = Db::in_seconds(-7200);
         let sent = format!(
@@ -28,11 +28,11 @@ on_each_database!(
         deploy(3).await;
         let admin = deploy(1).await;
         let everything = Filter::new().all_consumers();
-        let purge = || admin.purge(&everything, "ada", drop);
+        let purge = || admin.purge(&everything, drop);
         assert_eq!(purge().await.unwrap(), 0);
         assert_eq!(sandbox.count("inbox_consumers").await, 0);
 
-        admin.outbox().reset_retention("ada").await.unwrap();
+        admin.outbox().reset_retention().await.unwrap();
         deploy(1).await;
         // A running relay may still record a longer one.
         assert!(matches!(purge().await, Err(AdminError::NoRetention)));

@@ -256,7 +256,7 @@ on_each_database_tiered!(
         }
         let running = producer.relay().start().await;
         for (id, sent) in (first..).zip([&["a-1"][..], &["a-1", "soon"]]) {
-            producer.outbox().await.retry(id, "ada").await.unwrap();
+            producer.outbox().await.retry(id).await.unwrap();
             producer.post.expect(sent).await;
         }
         running.stop().await;

@@ -25,7 +25,7 @@ on_each_database_tiered!(
         producer.until_rows(1, "status = 'sent'").await;
 
         post.fail_these(&["x"], Fault::Unconfirmed);
-        outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+        outbox.resend(&Filter::new(), drop).await.unwrap();
         producer.until_rows(1, "attempts > 1").await;
         // The next attempt is confirmed after another resend, and must not finish that one.
         let hangs = Arc::new(Notify::new());
@@ -35,7 +35,7 @@ on_each_database_tiered!(
             Some(Fault::Hanging)
         });
         hangs.notified().await;
-        outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+        outbox.resend(&Filter::new(), drop).await.unwrap();
         post.recover();
         producer.until_rows(1, "status = 'sent'").await;
         running.stop().await;
@@ -69,7 +69,7 @@ on_each_database_tiered!(
         );
         producer.sandbox.run(&sent).await;
 
-        outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+        outbox.resend(&Filter::new(), drop).await.unwrap();
         let began = format!("UPDATE inbox_outbox SET resent_at = {long_ago}");
         producer.sandbox.run(&began).await;
         // No relay is running, but a resend lags only once it fails.
@@ -84,11 +84,8 @@ on_each_database_tiered!(
         assert!(outbox.size().await.unwrap().lag > HOUR);
         post.fail_these(&["gone"], Fault::Down);
         post.expect(&["x", "a-3", "a-1", "a-2"]).await;
-        assert_eq!(outbox.cancel_resend(Some("none"), "ada").await.unwrap(), 0);
-        assert_eq!(
-            outbox.cancel_resend(Some("gone"), "ada").await.unwrap(),
-            1022
-        );
+        assert_eq!(outbox.cancel_resend(Some("none")).await.unwrap(), 0);
+        assert_eq!(outbox.cancel_resend(Some("gone")).await.unwrap(), 1022);
         producer.until_rows(1026, "status = 'sent'").await;
         running.stop().await;
     }
@@ -114,7 +111,7 @@ on_each_database_tiered!(
             sandbox.run(&sent).await;
         }
         let resend = async |filter: &Filter| {
-            let report = outbox.resend(filter, "ada", drop).await.unwrap();
+            let report = outbox.resend(filter, drop).await.unwrap();
             (
                 report.messages,
                 report.erased,
@@ -130,17 +127,17 @@ on_each_database_tiered!(
         producer.post.fail_these(&["kept"], Fault::Invalid);
         let relay = producer.relay().retention(Retention::default().purge(None));
         let running = relay.start().await;
-        Box::pin(admin.purge(&all, "ada", drop)).await.unwrap();
-        Box::pin(admin.erase(&all.clone().tenant("erased"), "ada"))
+        Box::pin(admin.purge(&all, drop)).await.unwrap();
+        Box::pin(admin.erase(&all.clone().tenant("erased")))
             .await
             .unwrap();
         producer.until_rows(1, "status = 'dead'").await;
-        assert_eq!(outbox.retry_all("ada").await.unwrap(), 1);
+        assert_eq!(outbox.retry_all().await.unwrap(), 1);
         producer
             .until_rows(1, "status = 'dead' AND attempts = 2")
             .await;
         let dead = sandbox.number("SELECT id FROM inbox_outbox WHERE status = 'dead'");
-        outbox.discard(dead.await, "ada").await.unwrap();
+        outbox.discard(dead.await).await.unwrap();
         producer.post.recover();
 
         let an_hour_ago = admin.now().await.unwrap() - HOUR;
@@ -159,7 +156,7 @@ on_each_database_tiered!(
 
         // Resends do not extend the retention, or a message could outlive its receivers' claims.
         producer.until_rows(3, "status = 'sent'").await;
-        Box::pin(admin.purge(&all, "ada", drop)).await.unwrap();
+        Box::pin(admin.purge(&all, drop)).await.unwrap();
         assert_eq!(resend(&Filter::new().tenant("kept")).await, (0, 0, true));
         running.stop().await;
     }
@@ -176,7 +173,7 @@ async fn a_busy_key_overtakes_a_slow_resend() {
                 FROM inbox_outbox, generate_series(1, 4096) AS n";
     producer.sandbox.run(sent).await;
     post.fail_these(&["slow"], Fault::Slow);
-    outbox.resend(&Filter::new(), "ada", drop).await.unwrap();
+    outbox.resend(&Filter::new(), drop).await.unwrap();
     let names = Vec::from_iter((1..=30).map(|n| format!("a-{n}")));
     let running = producer.relay().start().await;
     producer.until_rows(1, "id = 2 AND status = 'sent'").await;

@@ -47,7 +47,7 @@ on_each_database!(
         let admin = sandbox.admin().await;
         let is_erased = async |id| {
             let filter = Filter::new().all_consumers().message_ids([id]);
-            match admin.erase(&filter, "ada").await {
+            match admin.erase(&filter).await {
                 Err(AdminError::Unfinished { .. }) => false,
                 erased => erased.unwrap() > 0,
             }
@@ -88,9 +88,9 @@ on_each_database!(
         let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
         let letters = admin.dead_letters();
         let replayed = all.clone().message_ids(["replayed", "expired"]);
-        letters.replay_all(&replayed, "ada", drop).await.unwrap();
+        letters.replay_all(&replayed, drop).await.unwrap();
         let discarded = all.clone().message_ids(["discarded"]);
-        letters.discard_all(&discarded, "ada", drop).await.unwrap();
+        letters.discard_all(&discarded, drop).await.unwrap();
         let running = start(Then::Succeed).await;
         sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
@@ -101,7 +101,7 @@ on_each_database!(
             Db::in_seconds(-400 * DAY)
         );
         sandbox.run(&age).await;
-        admin.purge(&all, "ada", drop).await.unwrap();
+        admin.purge(&all, drop).await.unwrap();
         let kept = sandbox.texts("SELECT message_id FROM inbox_steps ORDER BY 1");
         assert_eq!(kept.await, ["open", "replayed"]);
     }

@@ -335,7 +335,10 @@ on_each_database_tiered!(
             .build()
             .await
             .unwrap();
-        let (admin, running) = (built.admin(), inbox_guarantees::Running::start(built));
+        let (admin, running) = (
+            built.admin().as_operator("ada"),
+            inbox_guarantees::Running::start(built),
+        );
         producer
             .sandbox
             .until_count(2, "inbox_messages WHERE status IN ('done', 'dead')")
@@ -364,11 +367,11 @@ on_each_database_tiered!(
             producer.sandbox.run(&sql).await;
         }
         admin
-            .purge(&Filter::new().all_consumers(), "ada", |_| {})
+            .purge(&Filter::new().all_consumers(), |_| {})
             .await
             .unwrap();
 
-        let request = RerunRequest::new("ticket-7", "ada", "the VAT was wrong");
+        let request = RerunRequest::new("ticket-7", "the VAT was wrong");
         admin
             .messages()
             .rerun(&Filter::new().all_consumers(), request, |_| {})

@@ -89,7 +89,7 @@ on_each_database!(
         );
         let erase = async |tenant| {
             admin
-                .erase(&Filter::new().all_consumers().tenant(tenant), "ada")
+                .erase(&Filter::new().all_consumers().tenant(tenant))
                 .await
         };
         assert_eq!(erase("globex").await.unwrap(), 2);
@@ -98,7 +98,7 @@ on_each_database!(
         );
 
         producer.post.recover();
-        admin.outbox().retry(dead.id, "ada").await.unwrap();
+        admin.outbox().retry(dead.id).await.unwrap();
         producer.until_rows(5, "status = 'sent'").await;
         running.stop().await;
         // This includes the fee, which was made from this tenant's message.

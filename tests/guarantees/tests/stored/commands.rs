@@ -24,14 +24,14 @@ on_each_database!(
             admin.messages(),
             Filter::new().message_ids(["a-1"]),
         );
-        let request = |id| RerunRequest::new(id, "ada", "the VAT was wrong");
+        let request = |id| RerunRequest::new(id, "the VAT was wrong");
         for error in [
             messages.rerun(&unscoped, request("none"), drop).await.err(),
-            messages.retry_now(&unscoped, "ada", drop).await.err(),
-            letters.replay_all(&unscoped, "ada", drop).await.err(),
-            letters.discard_all(&unscoped, "ada", drop).await.err(),
-            admin.erase(&unscoped, "ada").await.err(),
-            admin.purge(&Filter::default(), "ada", drop).await.err(),
+            messages.retry_now(&unscoped, drop).await.err(),
+            letters.replay_all(&unscoped, drop).await.err(),
+            letters.discard_all(&unscoped, drop).await.err(),
+            admin.erase(&unscoped).await.err(),
+            admin.purge(&Filter::default(), drop).await.err(),
         ] {
             assert!(matches!(error, Some(AdminError::NoConsumer)), "{error:?}");
         }
@@ -60,7 +60,7 @@ on_each_database!(
                 Db::in_seconds(-400 * 86_400)
             ))
             .await;
-        admin.purge(&billing, "ada", drop).await.unwrap();
+        admin.purge(&billing, drop).await.unwrap();
         assert_eq!(
             fleet
                 .sandbox

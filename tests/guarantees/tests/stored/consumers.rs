@@ -14,7 +14,7 @@ on_each_database_tiered!(
         let fleet = Fleet::<Db>::new().await;
         let original = || fleet.inbox(INLINE.on(&["Paid"]));
         let (first, second) = tokio::join!(original().build(), original().build());
-        let admin = first.and(second).unwrap().admin();
+        let admin = first.and(second).unwrap().admin().as_operator("ada");
 
         let refunds = INLINE
             .on(&["Refunded"])
@@ -48,7 +48,13 @@ on_each_database_tiered!(
     #[tokio::test]
     async fn changed_id_rules_start_only_after_an_operator_accepts_them() {
         let fleet = Fleet::<Db>::new().await;
-        let admin = fleet.inbox(INLINE).build().await.unwrap().admin();
+        let admin = fleet
+            .inbox(INLINE)
+            .build()
+            .await
+            .unwrap()
+            .admin()
+            .as_operator("ada");
         let record = admin.consumers().await.unwrap();
         fleet
             .sandbox
@@ -148,10 +154,10 @@ on_each_database_tiered!(
                 .inbox(ORDERED)
                 .register(fleet.clerk.handler::<Db>(AUDIT))
         };
-        let admin = inbox().build().await.unwrap().admin();
+        let admin = inbox().build().await.unwrap().admin().as_operator("ada");
         let first = inbox().start().await;
         let monitor = first.monitor();
-        assert!(admin.pause("billing", "ada").await.unwrap());
+        assert!(admin.pause("billing").await.unwrap());
         eventually("the pause is noticed", || async {
             monitor.health().alerts.subjects(AlertKind::Paused) == ["billing"]
         })
@@ -168,7 +174,7 @@ on_each_database_tiered!(
         assert_eq!(fleet.booked("billing").await, [""; 0]);
         assert_eq!(fleet.rows("status = 'processing'").await, 0);
 
-        assert!(admin.resume("billing", "ada").await.unwrap());
+        assert!(admin.resume("billing").await.unwrap());
         fleet.expect_in_order(&ids).await;
         first.stop().await;
         second.stop().await;
@@ -177,7 +183,13 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_paused_inline_consumer_nacks_its_deliveries_and_stays_paused_after_a_restart() {
         let fleet = Fleet::<Db>::new().await;
-        let admin = fleet.inbox(INLINE).build().await.unwrap().admin();
+        let admin = fleet
+            .inbox(INLINE)
+            .build()
+            .await
+            .unwrap()
+            .admin()
+            .as_operator("ada");
         fleet
             .clerk
             .fail(|_| Some(HandlerError::new("a bad deploy")));
@@ -188,7 +200,7 @@ on_each_database_tiered!(
             monitor.total().failures >= 2
         })
         .await;
-        admin.pause("billing", "ada").await.unwrap();
+        admin.pause("billing").await.unwrap();
         eventually("the broker has both again", || async {
             monitor.health().alerts.has(AlertKind::Paused)
                 && fleet.sandbox.broker.queue_state("orders").ready == 2
@@ -213,7 +225,7 @@ on_each_database_tiered!(
         assert_eq!(fleet.sandbox.broker.queue_state("orders").opened, 1);
         assert_eq!(fleet.booked("billing").await, [""; 0]);
 
-        admin.resume("billing", "ada").await.unwrap();
+        admin.resume("billing").await.unwrap();
         fleet.expect(&["a-1", "b-1"]).await;
         new.stop().await;
     }

@@ -19,7 +19,7 @@ on_each_database!(
         fleet.store(STORED, &["new-1", "new-2", "new-3"]).await;
         let admin = fleet.sandbox.admin().await;
         let (letters, all) = (admin.dead_letters(), Filter::new().all_consumers());
-        letters.replay_all(&all, "ada", drop).await.unwrap();
+        letters.replay_all(&all, drop).await.unwrap();
 
         // With a window of one row, the ledger shows the order of the leases.
         let worker = fleet.worker(STORED).concurrency(1).prefetch(1);

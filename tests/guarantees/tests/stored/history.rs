@@ -79,7 +79,7 @@ async fn a_replay_that_is_older_than_a_done_message_runs_before_the_rest_of_its_
         .sandbox
         .number("SELECT min(id) FROM inbox_messages")
         .await;
-    admin.messages().dead_letter(first, "ada").await.unwrap();
+    admin.messages().dead_letter(first).await.unwrap();
     let running = fleet.worker(ORDERED).start().await;
     fleet.until_rows(1, "done_at IS NOT NULL").await;
     running.stop().await;
@@ -87,7 +87,7 @@ async fn a_replay_that_is_older_than_a_done_message_runs_before_the_rest_of_its_
     let billing = Filter::new().consumer("billing");
     admin
         .dead_letters()
-        .replay_all(&billing, "ada", drop)
+        .replay_all(&billing, drop)
         .await
         .unwrap();
     assert_eq!(fleet.rows("status = 'pending'").await, 1);

@@ -26,7 +26,7 @@ on_each_database_tiered!(
         fleet.store(ORDERED, &["b-2"]).await;
 
         let admin = fleet.sandbox.admin().await;
-        let request = RerunRequest::new("fix", "ada", "a bug");
+        let request = RerunRequest::new("fix", "a bug");
         admin
             .messages()
             .rerun(&Filter::new().all_consumers(), request, |_| {})
@@ -39,7 +39,7 @@ on_each_database_tiered!(
             .unwrap()
             .entries[0]
             .head;
-        admin.messages().resume(head, "ada").await.unwrap();
+        admin.messages().resume(head).await.unwrap();
         let running = fleet.worker(ORDERED).start().await;
         fleet
             .expect_in_order(&["a-1", "a-1", "a-2", "b-1", "b-1", "b-2"])

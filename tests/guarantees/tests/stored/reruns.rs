@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, eventually, on_each_database, order,
 };
-use inbox_runtime::admin::{Admin, Filter, RecordKind, ReplayOutcome, RerunRequest};
+use inbox_runtime::admin::{Admin, Filter, Operator, RecordKind, ReplayOutcome, RerunRequest};
 use inbox_runtime::handler::FailedMessage;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::FailPoint;
@@ -17,14 +17,14 @@ use crate::fleet::{Fleet, Gate, INLINE, ORDERED, SECOND, STORED};
 
 const UNFINISHED: &str = "status IN ('waiting', 'pending', 'processing')";
 
-async fn opened<Db: TestDatabase>() -> (Fleet<Db>, Admin<Db>) {
+async fn opened<Db: TestDatabase>() -> (Fleet<Db>, Admin<Db, Operator>) {
     let fleet = Fleet::<Db>::new().await;
     let admin = Admin::open(fleet.sandbox.pool.clone(), &Tables::default()).await;
-    (fleet, admin.unwrap())
+    (fleet, admin.unwrap().as_operator("ada"))
 }
 
-async fn rerun<Db: TestDatabase>(admin: &Admin<Db>, id: &str) -> u64 {
-    let request = RerunRequest::new(id, "ada", "the VAT was wrong");
+async fn rerun<Db: TestDatabase>(admin: &Admin<Db, Operator>, id: &str) -> u64 {
+    let request = RerunRequest::new(id, "the VAT was wrong");
     let (messages, billing) = (admin.messages(), Filter::new().consumer("billing"));
     messages
         .rerun(&billing, request, drop)
@@ -39,7 +39,7 @@ async fn bookings<Db: TestDatabase>(fleet: &Fleet<Db>) -> i64 {
     fleet.sandbox.count("ledger").await
 }
 
-async fn is_processed<Db: TestDatabase>(admin: &Admin<Db>) -> bool {
+async fn is_processed<Db: TestDatabase>(admin: &Admin<Db, Operator>) -> bool {
     let found = admin.find(&Filter::new().message_ids(["a-1"])).await;
     found
         .unwrap()
@@ -47,7 +47,7 @@ async fn is_processed<Db: TestDatabase>(admin: &Admin<Db>) -> bool {
         .any(|it| it.kind == RecordKind::Processed)
 }
 
-async fn open_letter<Db: TestDatabase>(admin: &Admin<Db>) -> i64 {
+async fn open_letter<Db: TestDatabase>(admin: &Admin<Db, Operator>) -> i64 {
     let page = admin.dead_letters().list(&Filter::new()).await.unwrap();
     assert_eq!(page.entries.len(), 1, "{page:?}");
     page.entries[0].id.into()
@@ -69,15 +69,12 @@ on_each_database!(
         rerun(&admin, "mistaken").await;
         admin
             .messages()
-            .dead_letter(
-                fleet.sandbox.number("SELECT id FROM inbox_messages").await,
-                "ada",
-            )
+            .dead_letter(fleet.sandbox.number("SELECT id FROM inbox_messages").await)
             .await
             .unwrap();
         admin
             .dead_letters()
-            .discard(open_letter(&admin).await, "ada")
+            .discard(open_letter(&admin).await)
             .await
             .unwrap();
         let _running = fleet.inbox(ORDERED).start().await;
@@ -99,7 +96,7 @@ on_each_database!(
         fleet.clerk.repair();
         admin
             .dead_letters()
-            .replay(open_letter(&admin).await, "ada")
+            .replay(open_letter(&admin).await)
             .await
             .unwrap();
         assert_eq!(bookings(&fleet).await, 3);
@@ -154,10 +151,7 @@ on_each_database!(
 
         let letter = open_letter(&admin).await;
         for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
-            assert_eq!(
-                admin.dead_letters().replay(letter, "ada").await.unwrap(),
-                outcome
-            );
+            assert_eq!(admin.dead_letters().replay(letter).await.unwrap(), outcome);
             assert_eq!(bookings(&fleet).await, 2);
         }
 
@@ -186,14 +180,14 @@ on_each_database!(
             fleet.clerk.fail(|_| Some("no".into()));
             admin
                 .dead_letters()
-                .force_replay(open_letter(&admin).await, "ada")
+                .force_replay(open_letter(&admin).await)
                 .await
                 .unwrap();
             assert_eq!(bookings(&fleet).await, 1);
             assert_eq!(fleet.clerk.attempts("a-1"), [1, 1, 2]);
             admin
                 .dead_letters()
-                .discard(open_letter(&admin).await, "ada")
+                .discard(open_letter(&admin).await)
                 .await
                 .unwrap();
 
@@ -218,7 +212,7 @@ on_each_database!(
         running.stop().await;
         admin
             .dead_letters()
-            .force_replay(open_letter(&admin).await, "ada")
+            .force_replay(open_letter(&admin).await)
             .await
             .unwrap();
 
@@ -244,10 +238,7 @@ on_each_database!(
         fleet.sandbox.run(&sql).await;
         admin
             .messages()
-            .dead_letter(
-                fleet.sandbox.number("SELECT id FROM inbox_messages").await,
-                "ada",
-            )
+            .dead_letter(fleet.sandbox.number("SELECT id FROM inbox_messages").await)
             .await
             .unwrap();
         drop(gate);

@@ -3,7 +3,7 @@
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::{BuilderExt as _, TestDatabase, eventually, on_each_database_tiered};
 use inbox_runtime::__internal::{HandlerSpec, Mode};
-use inbox_runtime::admin::{Admin, Filter, Reassignment};
+use inbox_runtime::admin::{Admin, Filter, Operator, Reassignment};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, InboxBuilder, Place, SourceConfig};
 use sqlx::Postgres;
@@ -61,14 +61,19 @@ impl<Db: TestDatabase> Fleet<Db> {
         running.stop().await;
     }
 
-    async fn admin(&self) -> Admin<Db> {
-        self.worker(STORED).build().await.unwrap().admin()
+    async fn admin(&self) -> Admin<Db, Operator> {
+        self.worker(STORED)
+            .build()
+            .await
+            .unwrap()
+            .admin()
+            .as_operator("ada")
     }
 
     async fn replay_all(&self) {
         let letters = self.admin().await.dead_letters();
         letters
-            .replay_all(&Filter::new().all_consumers(), "ada", drop)
+            .replay_all(&Filter::new().all_consumers(), drop)
             .await
             .unwrap();
         self.make_overdue().await;
@@ -157,7 +162,7 @@ on_each_database_tiered!(
                 .admin()
                 .await
                 .messages()
-                .reassign(&untyped, "ada")
+                .reassign(&untyped)
                 .await
                 .unwrap()
                 .moved,
@@ -202,13 +207,13 @@ on_each_database_tiered!(
 
         let (messages, from) = (admin.messages(), Reassignment::new("billing", "orders"));
         let error = messages
-            .reassign(&from.clone().to_source("invoice"), "ada")
+            .reassign(&from.clone().to_source("invoice"))
             .await
             .unwrap_err();
         assert!(error.to_string().contains("`invoice`"), "{error}");
         assert_eq!(
             messages
-                .reassign(&from.to_source("invoices"), "ada")
+                .reassign(&from.to_source("invoices"))
                 .await
                 .unwrap()
                 .moved,
@@ -286,7 +291,7 @@ on_each_database_tiered!(
             .admin()
             .await
             .messages()
-            .dead_letter(row, "ada")
+            .dead_letter(row)
             .await
             .unwrap();
         fleet.deliver(&["a-1"]).await;
@@ -311,7 +316,7 @@ on_each_database_tiered!(
         );
         assert_eq!(
             messages
-                .reassign(&from.clone().to_consumer("audit"), "ada")
+                .reassign(&from.clone().to_consumer("audit"))
                 .await
                 .unwrap()
                 .moved,
@@ -326,7 +331,7 @@ on_each_database_tiered!(
         fleet.replay_all().await;
         assert_eq!(
             messages
-                .reassign(&from.to_source("us"), "ada")
+                .reassign(&from.to_source("us"))
                 .await
                 .unwrap()
                 .moved,
@@ -398,7 +403,7 @@ on_each_database_tiered!(
                 .admin()
                 .await
                 .messages()
-                .reassign(&renamed, "ada")
+                .reassign(&renamed)
                 .await
                 .unwrap()
                 .moved,

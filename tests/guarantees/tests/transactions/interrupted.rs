@@ -180,7 +180,7 @@ async fn a_message_whose_writes_may_have_escaped_behind_a_pooler_runs_again_only
         sandbox.until_acked().await;
         let letters = sandbox.admin().await.dead_letters();
         let all = Filter::new().all_consumers();
-        letters.replay_all(&all, "ada", drop).await.unwrap();
+        letters.replay_all(&all, drop).await.unwrap();
         sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         let mut ledger = sandbox.ledger().await;
@@ -189,7 +189,7 @@ async fn a_message_whose_writes_may_have_escaped_behind_a_pooler_runs_again_only
         assert_eq!(sandbox.dead_letters().await, ["escaped_writes"; 4]);
 
         let first = sandbox.number("SELECT min(id) FROM inbox_dead_letters");
-        letters.force_replay(first.await, "ada").await.unwrap();
+        letters.force_replay(first.await).await.unwrap();
         assert_eq!(sandbox.count("inbox_messages").await, 1);
     }
 }

@@ -261,7 +261,10 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
     const LETTERS: usize = 12;
     let sandbox = Postgres::fresh(2).await;
     let pool = pool(through_pooler(&sandbox));
-    let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
+    let admin = Admin::open(pool.clone(), &Tables::default())
+        .await
+        .unwrap()
+        .as_operator("ada");
     let letters = admin.dead_letters();
 
     let start = async |is_repaired: bool| {
@@ -307,9 +310,9 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
                 }
                 let key = entry.message_id.as_deref().unwrap();
                 if (key == "m-9" || key == "m-8") && place > 1 {
-                    discarded += usize::from(letters.discard(entry.id, "ada").await.is_ok());
+                    discarded += usize::from(letters.discard(entry.id).await.is_ok());
                 } else if key != "m-9" && key != "m-8" {
-                    letters.replay(entry.id, "ada").await.unwrap();
+                    letters.replay(entry.id).await.unwrap();
                 }
             }
             discarded
@@ -320,7 +323,7 @@ async fn dead_letters_are_inspected_replayed_and_discarded() {
         discarded += act.unwrap();
     }
     assert_eq!(discarded, 2);
-    let totals = letters.replay_all(&query, "ada", |_| ()).await.unwrap();
+    let totals = letters.replay_all(&query, |_| ()).await.unwrap();
     assert_eq!(totals.changed, LETTERS as u64 - 5);
     eventually("the replayed messages are processed", || async {
         sandbox.ledger_total().await == LETTERS as i64 - 2

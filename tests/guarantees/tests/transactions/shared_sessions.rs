@@ -113,7 +113,11 @@ async fn messages_that_wait_for_a_session_do_not_start_after_a_pause() {
         .build()
         .await
         .unwrap();
-    let (admin, monitor, running) = (inbox.admin(), inbox.monitor(), Running::start(inbox));
+    let (admin, monitor, running) = (
+        inbox.admin().as_operator("ada"),
+        inbox.monitor(),
+        Running::start(inbox),
+    );
     sandbox.publish(order("no-call"));
     eventually("a transaction is open", || async {
         script.runs("no-call") == 1
@@ -127,7 +131,7 @@ async fn messages_that_wait_for_a_session_do_not_start_after_a_pause() {
     })
     .await;
 
-    admin.pause("billing", "ada").await.unwrap();
+    admin.pause("billing").await.unwrap();
     eventually("the pause is noticed", || async {
         monitor.health().alerts.has(AlertKind::Paused)
     })

@@ -16,7 +16,7 @@ use fastrand::Rng;
 use inbox_guarantees::clock::{self, JUMP};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{Sandbox, TestDatabase as _};
-use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::admin::{Admin, Filter, Operator};
 use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{Envelope, Inbox};
@@ -113,10 +113,18 @@ pub(crate) async fn run(options: &Options, rollovers: usize) -> ExitCode {
 }
 
 /// Records the consumers as partitioned. Also returns a database URL without DDL rights.
-async fn set_up(sandbox: &Sandbox<Postgres>, queue: &TestQueue) -> (Admin<Postgres>, String) {
+async fn set_up(
+    sandbox: &Sandbox<Postgres>,
+    queue: &TestQueue,
+) -> (Admin<Postgres, Operator>, String) {
     clock::install(&sandbox.pool).await;
     let inbox = Inbox::builder(sandbox.pool.clone()).source("orders", queue.source());
-    let admin = register(inbox).build().await.expect("no inbox").admin();
+    let admin = register(inbox)
+        .build()
+        .await
+        .expect("no inbox")
+        .admin()
+        .as_operator("soak");
     let role = sandbox.role().await;
     // Without the trigger, every process that starts would raise the retention to the minimum of a minute.
     let sql = format!(
@@ -213,7 +221,7 @@ async fn roll_over(pool: &PgPool, rollovers: usize, verdict: &mut Verdict) -> us
 /// Waits until no work is left. Forces the replay of late messages without an effect, and returns their number.
 async fn drain(
     pool: &PgPool,
-    admin: &Admin<Postgres>,
+    admin: &Admin<Postgres, Operator>,
     queue: &TestQueue,
     produced: i64,
     verdict: &mut Verdict,
@@ -236,11 +244,11 @@ async fn drain(
         // Delays that began while the clock was ahead would last for weeks. The next round repeats whatever fails.
         let _ = admin
             .messages()
-            .retry_now(&Filter::new().all_consumers(), "soak", drop)
+            .retry_now(&Filter::new().all_consumers(), drop)
             .await;
         let missed: Vec<i64> = sqlx::query_scalar(MISSED).fetch_all(pool).await.unwrap();
         for id in missed {
-            let _ = admin.dead_letters().force_replay(id, "soak").await;
+            let _ = admin.dead_letters().force_replay(id).await;
             if forced.insert(id) {
                 time_limit = TimeLimit::new(LIMIT);
             }

@@ -136,14 +136,14 @@ pub(crate) fn register(inbox: InboxBuilder<Postgres>) -> InboxBuilder<Postgres> 
 
 /// Creates and drops partitions until an error occurs. With `dies`, it kills the process in the middle of a drop.
 pub(crate) async fn maintain(pool: PgPool, dies: bool) -> Result<(), AdminError> {
-    let admin = Admin::open(pool.clone(), &Tables::default()).await?;
+    let admin = Admin::open(pool.clone(), &Tables::default())
+        .await?
+        .as_operator("soak");
     loop {
-        admin
-            .create_partitions(Duration::from_secs(2), "soak")
-            .await?;
+        admin.create_partitions(Duration::from_secs(2)).await?;
         let all = Filter::new().all_consumers();
         tokio::select! {
-            purged = admin.purge(&all, "soak", drop) => { purged?; }
+            purged = admin.purge(&all, drop) => { purged?; }
             () = until_one_is_detached(&pool), if dies && fastrand::bool() => {
                 tracing::warn!("{KILLED_IN_A_DROP}");
                 die();

@@ -39,7 +39,11 @@ async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() 
         .build()
         .await
         .unwrap();
-    let (admin, monitor, running) = (relay.admin(), relay.monitor(), Running::start(relay));
+    let (admin, monitor, running) = (
+        relay.admin().as_operator("ada"),
+        relay.monitor(),
+        Running::start(relay),
+    );
     let warns = async |text: &str| {
         let report = Admin::check(&cluster.pool("check", 4), &Tables::default()).await;
         report.unwrap().warnings.concat().contains(text)
@@ -70,8 +74,8 @@ async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() 
             && suggests(&monitor, "inbox outbox reset-durability")
     })
     .await;
-    admin.reset_durability("billing", "ada").await.unwrap();
-    admin.outbox().reset_durability("ada").await.unwrap();
+    admin.reset_durability("billing").await.unwrap();
+    admin.outbox().reset_durability().await.unwrap();
     eventually("the message is sent", || async { sent() == 1 }).await;
     running.stop().await;
 }
@@ -88,7 +92,11 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
             .commit_timeout(Duration::from_secs(2))
     };
     let earlier = builder().build().await.unwrap();
-    let (admin, monitor, running) = (earlier.admin(), earlier.monitor(), Running::start(earlier));
+    let (admin, monitor, running) = (
+        earlier.admin().as_operator("ada"),
+        earlier.monitor(),
+        Running::start(earlier),
+    );
     builder().durability(unreachable()).build().await.unwrap();
 
     let later = builder().build().await.unwrap();
@@ -105,7 +113,7 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
     assert!(matches!(outcome, Outcome::Retry(_)), "{outcome:?}");
     assert!(sandbox.broker.settled().is_empty());
 
-    admin.reset_durability("billing", "ada").await.unwrap();
+    admin.reset_durability("billing").await.unwrap();
     sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(sandbox.ledger_total().await, 2);

@@ -413,16 +413,17 @@ async fn claims_survive_their_distribution_until_they_expire() {
         .await;
     let admin = Admin::open(cluster.sandbox.pool.clone(), &Tables::default())
         .await
-        .unwrap();
+        .unwrap()
+        .as_operator("ada");
     admin
-        .purge(&Filter::new().all_consumers(), "ada", drop)
+        .purge(&Filter::new().all_consumers(), drop)
         .await
         .unwrap();
     assert_eq!(cluster.sandbox.texts(places).await, ["b"]);
     cluster.deliver(&[("b", "m-1")]).await;
     assert_eq!(cluster.sandbox.count("bookings").await, 4);
 
-    let request = RerunRequest::new("fix-1", "ada", "the VAT was wrong");
+    let request = RerunRequest::new("fix-1", "the VAT was wrong");
     let (messages, archive) = (admin.messages(), Filter::new().consumer("archive"));
     messages.rerun(&archive, request, drop).await.unwrap();
     cluster.deliver(&[("b", "m-1")]).await;

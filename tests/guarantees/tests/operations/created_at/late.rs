@@ -179,7 +179,7 @@ in_each_layout!(
             .await;
         let (letters, id) = (timeline.admin.dead_letters(), timeline.letter("m-1").await);
         timeline.retry_all().await;
-        let refused = letters.replay(id, "ada").await;
+        let refused = letters.replay(id).await;
         assert!(
             matches!(refused, Err(AdminError::NeedsForce { .. })),
             "{refused:?}"
@@ -187,7 +187,7 @@ in_each_layout!(
         assert_eq!(timeline.sandbox.ledger_total().await, 0);
 
         for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
-            assert_eq!(letters.force_replay(id, "ada").await.unwrap(), outcome);
+            assert_eq!(letters.force_replay(id).await.unwrap(), outcome);
             timeline.deliver([timeline.old("m-1")]).await;
             timeline.sandbox.assert_stored_once("m-1").await;
         }
@@ -208,7 +208,7 @@ in_each_layout!(
         timeline
             .admin
             .dead_letters()
-            .discard(timeline.letter("rejected").await, "ada")
+            .discard(timeline.letter("rejected").await)
             .await
             .unwrap();
         timeline.billing.fix();
@@ -239,7 +239,7 @@ in_each_layout!(
             timeline
                 .admin
                 .dead_letters()
-                .discard(timeline.letter(id).await, "ada")
+                .discard(timeline.letter(id).await)
                 .await
                 .unwrap();
             timeline.retry_all().await;
@@ -283,12 +283,7 @@ in_each_layout!(
             .sandbox
             .number("SELECT min(id) FROM inbox_messages")
             .await;
-        timeline
-            .admin
-            .messages()
-            .dead_letter(row, "ada")
-            .await
-            .unwrap();
+        timeline.admin.messages().dead_letter(row).await.unwrap();
         assert_eq!(timeline.sorted_ledger().await, ids);
 
         timeline.expire().await;
@@ -334,7 +329,7 @@ in_each_layout!(
                 timeline.letter("missing").await,
             );
             for outcome in [ReplayOutcome::Queued, ReplayOutcome::Duplicate] {
-                assert_eq!(letters.force_replay(id, "ada").await.unwrap(), outcome);
+                assert_eq!(letters.force_replay(id).await.unwrap(), outcome);
                 timeline.until_idle().await;
             }
             assert_eq!(timeline.sorted_ledger().await, ["malformed", "missing"]);

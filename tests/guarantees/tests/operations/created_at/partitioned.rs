@@ -113,7 +113,7 @@ async fn a_drop_affects_no_other_consumer_and_is_never_undone() {
 
     // The restart raises the retention again.
     let _running = inbox().start().await;
-    timeline.admin.create_partitions(DAY, "ada").await.unwrap();
+    timeline.admin.create_partitions(DAY).await.unwrap();
     assert!(timeline.old_partition().await.is_none());
     timeline.deliver([timeline.old(&uuid)]).await;
     assert_eq!(
@@ -138,7 +138,7 @@ async fn a_collision_is_detected_and_a_forced_replay_runs_it_even_during_a_drop(
     assert_eq!(timeline.sandbox.dead_letters().await, ["collision"; 2]);
 
     let letters = timeline.admin.dead_letters();
-    let force = async |id| letters.force_replay(timeline.letter(id).await, "ada").await;
+    let force = async |id| letters.force_replay(timeline.letter(id).await).await;
     force("m-1").await.unwrap();
     timeline.detach().await;
     // The replay may be refused, but must not be accepted and then skipped as a duplicate.
@@ -193,7 +193,7 @@ async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
     let timeline = Timeline::daily().await;
     let _running = timeline.inbox().register(stored::handler()).start().await;
     timeline.deliver([timeline.old("m-1")]).await;
-    let request = RerunRequest::new("ticket-7", "ada", "the VAT was wrong");
+    let request = RerunRequest::new("ticket-7", "the VAT was wrong");
     timeline
         .admin
         .messages()
@@ -293,7 +293,7 @@ async fn a_drop_waits_for_a_backup_and_is_finished_after_an_interruption() {
     // A backup can read for hours, so the purge does not even begin.
     timeline
         .admin
-        .purge(&Filter::new().all_consumers(), "ada", drop)
+        .purge(&Filter::new().all_consumers(), drop)
         .await
         .unwrap();
     timeline.deliver([timeline.old("m-1")]).await;
@@ -304,7 +304,7 @@ async fn a_drop_waits_for_a_backup_and_is_finished_after_an_interruption() {
     let kill = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
                 WHERE datname = current_database() AND wait_event_type = 'Lock'";
     let all = Filter::new().all_consumers();
-    let (interrupted, ()) = tokio::join!(timeline.admin.purge(&all, "ada", drop), async {
+    let (interrupted, ()) = tokio::join!(timeline.admin.purge(&all, drop), async {
         Postgres::until_one_waits(&timeline.sandbox.pool).await;
         timeline.sandbox.run(kill).await;
     });
@@ -382,11 +382,7 @@ async fn a_missing_partition_raises_an_alert_and_costs_no_attempt() {
         .publish_copies("orders", timeline.recent("m-1"), 2);
     until_raised(&monitor, AlertKind::ClaimWithoutPartition).await;
     assert_eq!(timeline.sandbox.attempts("m-1").await, 0);
-    timeline
-        .admin
-        .create_partitions(7 * DAY, "ada")
-        .await
-        .unwrap();
+    timeline.admin.create_partitions(7 * DAY).await.unwrap();
     timeline.until_idle().await;
     assert_eq!(timeline.sorted_ledger().await, ["m-1"]);
     assert!(!in_a_minute(&monitor).has(AlertKind::ClaimWithoutPartition));
@@ -401,12 +397,12 @@ async fn an_alert_is_raised_before_the_partitions_run_out_and_for_a_detached_one
     inbox.register(charge::handler()).build().await.unwrap();
     assert!(!timeline.alerts().await.contains("partition"));
     timeline.undo_partitions().await;
-    timeline.admin.create_partitions(HOUR, "ada").await.unwrap();
+    timeline.admin.create_partitions(HOUR).await.unwrap();
     assert!(timeline.alerts().await.contains("inbox partitions create"));
     until_listed(&timeline.sandbox, 1, AlertKind::PartitionsRunningOut).await;
     timeline
         .admin
-        .create_partitions(DAY + 2 * HOUR, "ada")
+        .create_partitions(DAY + 2 * HOUR)
         .await
         .unwrap();
     until_listed(&timeline.sandbox, 0, AlertKind::PartitionsRunningOut).await;
@@ -434,7 +430,7 @@ async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted(
     timeline.drop_all_partitions().await;
 
     let inbox = build().await.unwrap();
-    timeline.admin.create_partitions(DAY, "ada").await.unwrap();
+    timeline.admin.create_partitions(DAY).await.unwrap();
     let alerts = [
         inbox.monitor().health().alerts.text(),
         timeline.alerts().await,
@@ -449,11 +445,7 @@ async fn copies_wait_for_lost_partitions_and_are_late_once_the_loss_is_accepted(
         "{alerts:?}"
     );
 
-    let accept = || {
-        timeline
-            .admin
-            .accept_lost_partitions("billing", None, "ada")
-    };
+    let accept = || timeline.admin.accept_lost_partitions("billing", None);
     until_listed(&timeline.sandbox, 1, AlertKind::PartitionsMissing).await;
     assert!(accept().await.unwrap());
     until_listed(&timeline.sandbox, 0, AlertKind::PartitionsMissing).await;
@@ -484,7 +476,7 @@ async fn a_copy_that_was_stored_while_its_partition_was_lost_does_not_run() {
     let lost_at = Some(timeline.now - HOUR / 2);
     timeline
         .admin
-        .accept_lost_partitions("billing", lost_at, "ada")
+        .accept_lost_partitions("billing", lost_at)
         .await
         .unwrap();
     timeline.purge().await;
@@ -515,7 +507,7 @@ async fn accepting_the_loss_of_one_partition_keeps_the_claims_in_the_others() {
     timeline.sandbox.run(&format!("DROP TABLE {name}")).await;
     timeline
         .admin
-        .accept_lost_partitions("billing", None, "ada")
+        .accept_lost_partitions("billing", None)
         .await
         .unwrap();
     timeline.purge().await;
@@ -629,11 +621,7 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
         .build()
         .await
         .unwrap();
-    let from = timeline
-        .admin
-        .start_partitioning("billing", "ada")
-        .await
-        .unwrap();
+    let from = timeline.admin.start_partitioning("billing").await.unwrap();
     assert!(
         from > timeline.now + HOUR,
         "a claimed message can be an hour ahead"
@@ -647,7 +635,7 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
         .sandbox
         .run("UPDATE inbox_consumers SET partitioned_from = partitioned_from - interval '5 hours'")
         .await;
-    timeline.admin.create_partitions(HOUR, "ada").await.unwrap();
+    timeline.admin.create_partitions(HOUR).await.unwrap();
     let from = from - 5 * HOUR;
     for (instance, outcome) in [(&new, Outcome::Processed), (&other, Outcome::Duplicate)] {
         assert_eq!(

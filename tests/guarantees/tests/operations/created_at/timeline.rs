@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, order};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, Filter};
+use inbox_runtime::admin::{Admin, Filter, Operator};
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::{Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Tx};
 use sqlx::Pool;
@@ -64,7 +64,7 @@ impl Billing {
 
 pub(super) struct Timeline<Db: TestDatabase> {
     pub(super) sandbox: Sandbox<Db>,
-    pub(super) admin: Admin<Db>,
+    pub(super) admin: Admin<Db, Operator>,
     pub(super) billing: Billing,
     /// Five days, without a background purge.
     pub(super) retention: Retention,
@@ -145,7 +145,7 @@ impl<Db: TestDatabase> Timeline<Db> {
 
     pub(super) async fn purge(&self) {
         self.admin
-            .purge(&Filter::new().all_consumers(), "ada", drop)
+            .purge(&Filter::new().all_consumers(), drop)
             .await
             .unwrap();
     }
@@ -164,15 +164,11 @@ impl<Db: TestDatabase> Timeline<Db> {
         let report = self
             .admin
             .dead_letters()
-            .replay_all(&all, "ada", drop)
+            .replay_all(&all, drop)
             .await
             .unwrap();
         assert!(report.errors.is_empty(), "{report:?}");
-        self.admin
-            .messages()
-            .retry_now(&all, "ada", drop)
-            .await
-            .unwrap();
+        self.admin.messages().retry_now(&all, drop).await.unwrap();
         self.until_idle().await;
     }
 

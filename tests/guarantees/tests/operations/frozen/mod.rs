@@ -18,7 +18,7 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, Sandbox, TestDatabase, on_each_database_tiered,
 };
-use inbox_runtime::admin::{Admin, DeadLetterState, Filter, OutboxState, Period};
+use inbox_runtime::admin::{Admin, DeadLetterState, Filter, Operator, OutboxState, Period};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::{TableKind, Tables};
 use inbox_runtime::{SourceConfig, migrate};
@@ -110,7 +110,7 @@ impl Fixture {
 }
 
 /// Reads every kind of row. Nothing here depends on the rows' age.
-async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<Db>) {
+async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<Db, Operator>) {
     let check = Admin::check(&sandbox.pool, &Tables::default()).await;
     assert_eq!(check.unwrap().problems, [""; 0]);
     // The status leaves out processes that have not reported recently.
@@ -172,7 +172,7 @@ async fn upgrade_and_process<Db: Handlers>() {
     for table in tables::<Db>() {
         assert!(sandbox.count(&table).await > 0, "{table} has no sample row");
     }
-    let admin = sandbox.admin().await;
+    let admin = sandbox.admin().await.as_operator("bob");
     assert_readable(sandbox, &admin).await;
 
     let api = Api::listen().await;
@@ -183,16 +183,16 @@ async fn upgrade_and_process<Db: Handlers>() {
     running.until_ready().await;
 
     let all = Filter::new().all_consumers();
-    admin.resume("books", "bob").await.unwrap();
-    admin.messages().retry_now(&all, "bob", drop).await.unwrap();
-    admin.outbox().retry_all("bob").await.unwrap();
+    admin.resume("books").await.unwrap();
+    admin.messages().retry_now(&all, drop).await.unwrap();
+    admin.outbox().retry_all().await.unwrap();
     let letters = admin.dead_letters();
     for entry in letters.list(&all).await.unwrap().entries {
         match &*entry.reason.to_string() {
             "invalid_id" => continue,
             // Without a consumer, it needs force once it is older than the retention.
-            "unknown_type" => letters.force_replay(entry.id, "bob").await.unwrap(),
-            _ => letters.replay(entry.id, "bob").await.unwrap(),
+            "unknown_type" => letters.force_replay(entry.id).await.unwrap(),
+            _ => letters.replay(entry.id).await.unwrap(),
         };
     }
     sandbox.until_count(LEDGER.len() as i64, "ledger").await;

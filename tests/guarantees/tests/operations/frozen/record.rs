@@ -80,7 +80,7 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
         sandbox.until_count(count, rows).await;
     }
     for source in ["eu", "wrapped"] {
-        assert!(admin.clear_missed(source, "ada").await.unwrap());
+        assert!(admin.clear_missed(source).await.unwrap());
     }
     let kinds = "(SELECT DISTINCT kind FROM inbox_reports) AS kinds";
     sandbox.until_count(8, kinds).await;
@@ -109,13 +109,13 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     let with_id = |id| Filter::new().all_consumers().message_ids([id]);
     let (letters, stored) = (admin.dead_letters(), admin.messages());
     let discarded = with_id("rejected-and-discarded");
-    letters.discard_all(&discarded, "ada", drop).await.unwrap();
-    let rerun = RerunRequest::new("ticket-7", "ada", "a wrong rate");
+    letters.discard_all(&discarded, drop).await.unwrap();
+    let rerun = RerunRequest::new("ticket-7", "a wrong rate");
     let booked = Filter::new().consumer("books").message_ids(["booked-1"]);
     stored.rerun(&booked, rerun, drop).await.unwrap();
-    admin.pause("books", "ada").await.unwrap();
+    admin.pause("books").await.unwrap();
     let of_acme = Filter::new().tenant("acme");
-    admin.outbox().resend(&of_acme, "ada", drop).await.unwrap();
+    admin.outbox().resend(&of_acme, drop).await.unwrap();
 
     let builder = Inbox::builder(sandbox.pool.clone())
         .source("orders", queue(sandbox, "orders"))

@@ -300,7 +300,7 @@ on_each_database_tiered!(
                 Disturbance::Pause => {
                     let admin = self.sandbox.admin().await;
                     for consumer in CONSUMERS {
-                        admin.pause(consumer, "ada").await.unwrap();
+                        admin.pause(consumer).await.unwrap();
                     }
                     until(&admin, "every process has paused", |status| {
                         status
@@ -310,7 +310,7 @@ on_each_database_tiered!(
                     })
                     .await;
                     for consumer in CONSUMERS {
-                        admin.resume(consumer, "ada").await.unwrap();
+                        admin.resume(consumer).await.unwrap();
                     }
                 }
             }

@@ -91,8 +91,8 @@ on_each_database_tiered!(
                 .report_interval(INTERVAL)
                 .register(charge::handler())
         };
-        let admin = inbox().build().await.unwrap().admin();
-        admin.pause("billing", "ada").await.unwrap();
+        let admin = inbox().build().await.unwrap().admin().as_operator("ada");
+        admin.pause("billing").await.unwrap();
         let running = inbox().start().await;
         sandbox.deliver(order("m-1")).await;
         sandbox
@@ -101,7 +101,7 @@ on_each_database_tiered!(
                 Db::in_seconds(-600)
             ))
             .await;
-        admin.resume("billing", "ada").await.unwrap();
+        admin.resume("billing").await.unwrap();
         sandbox
             .until_count(1, "inbox_messages WHERE is_retry = 1")
             .await;
@@ -111,12 +111,8 @@ on_each_database_tiered!(
 
         let all = Filter::new().consumer("billing");
         let row = admin.messages().waiting(&all).await.unwrap()[0].id;
-        admin.messages().dead_letter(row, "ada").await.unwrap();
-        admin
-            .dead_letters()
-            .replay_all(&all, "ada", drop)
-            .await
-            .unwrap();
+        admin.messages().dead_letter(row).await.unwrap();
+        admin.dead_letters().replay_all(&all, drop).await.unwrap();
         until(&admin, "the replay is new", |it| {
             it.consumers["billing"]
                 .oldest

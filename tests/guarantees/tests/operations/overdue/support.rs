@@ -3,7 +3,7 @@ use std::time::Duration;
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase};
 use inbox_runtime::InboxBuilder;
-use inbox_runtime::admin::{Admin, Status};
+use inbox_runtime::admin::{Admin, Role, Status};
 use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::testing::TimeLimit;
@@ -25,7 +25,7 @@ pub(super) fn shortened<Db: TestDatabase>(inbox: InboxBuilder<Db>) -> InboxBuild
 }
 
 pub(super) async fn until<Db: TestDatabase>(
-    admin: &Admin<Db>,
+    admin: &Admin<Db, impl Role>,
     what: &str,
     holds: impl Fn(&Status) -> bool,
 ) -> Status {

@@ -24,15 +24,7 @@ async fn slow_rows_are_reassigned_in_separate_transactions() {
 
     let admin = fleet.sandbox.admin().await;
     let change = Reassignment::new("billing", "orders").to_source("invoices");
-    assert_eq!(
-        admin
-            .messages()
-            .reassign(&change, "ada")
-            .await
-            .unwrap()
-            .moved,
-        3
-    );
+    assert_eq!(admin.messages().reassign(&change).await.unwrap().moved, 3);
     let transactions = "SELECT count(DISTINCT xmin::text) FROM inbox_messages";
     assert_eq!(fleet.sandbox.number(transactions).await, 3);
     let running = successor().start().await;
@@ -48,8 +40,11 @@ async fn a_rerun_takes_no_round_trip_for_each_key() {
     fleet.until_rows(200, "done_at IS NOT NULL").await;
 
     let (trips, pool, _tap) = tapped(&fleet).await;
-    let admin = Admin::open(pool, &Tables::default()).await.unwrap();
-    let request = RerunRequest::new("vat", "ada", "the VAT was wrong");
+    let admin = Admin::open(pool, &Tables::default())
+        .await
+        .unwrap()
+        .as_operator("ada");
+    let request = RerunRequest::new("vat", "the VAT was wrong");
     admin
         .messages()
         .rerun(&Filter::new().consumer("billing"), request, drop)
