@@ -96,6 +96,10 @@ pub mod ordering {}
 pub mod outbox {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/local-messages.md")]
+pub mod local_messages {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/external-calls.md")]
 pub mod external_calls {}
 

@@ -5,7 +5,7 @@ use super::{Admin, AdminError, CanChange, Outbox, Role};
 use crate::db::{Destinations, InboxDatabase, RelayRow, RelayRows};
 
 impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
-    /// Ends a consumer's subscription to a [local destination](crate::guide::outbox#without-a-broker), or to one type.
+    /// Ends a consumer's subscription to a [local destination](crate::guide::local_messages), or to one type.
     ///
     /// Nothing else ends a subscription, so that a rollback loses no message.
     ///

@@ -87,7 +87,7 @@ impl SourceConfig {
     }
 
     /// Creates a source that receives the [local](crate::outbox::Publishing::local) messages with its name as their
-    /// destination. See the [guide](crate::guide::outbox#without-a-broker).
+    /// destination. See the [guide](crate::guide::local_messages).
     ///
     /// The inbox then runs a relay for local messages, even without [`relay`](crate::InboxBuilder::relay).
     ///

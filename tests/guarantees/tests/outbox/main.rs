@@ -16,6 +16,8 @@ mod ids;
 #[cfg(feature = "servers")]
 mod local;
 #[cfg(feature = "servers")]
+mod mail_recipe;
+#[cfg(feature = "servers")]
 mod permanent_failures;
 mod plain;
 #[cfg(feature = "servers")]
