@@ -77,7 +77,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 "a resend is failing (see `inbox outbox cancel-resend`); {resending}"
             ))
         } else if !has_relay {
-            let text = "no running process has a relay with a publisher; start one, or publish with `.local()`";
+            let text = "no running process has a relay with a publisher; start one, or for messages that were \
+                published with `.local()`, add a `SourceConfig::local()` source with the name of their destination";
             Some(text.to_owned())
         } else {
             let blocking = dead.as_ref().filter(|_| size.deferred > 0);

@@ -186,6 +186,19 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn the_alert_for_a_message_without_a_local_source_says_to_add_one() {
+        let sandbox = &Db::fresh(4).await;
+        publish(sandbox, "m-1", "Paid").await;
+        let an_hour_ago = Db::in_seconds(-3600);
+        let age = format!("UPDATE inbox_outbox SET created_at = {an_hour_ago}");
+        sandbox.run(&age).await;
+
+        let alerts = until_listed(sandbox, 1, AlertKind::OutboxBehind).await;
+        let alert = alerts.text();
+        assert!(alert.contains("add a `SourceConfig::local()`"), "{alert}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn the_messages_of_a_new_type_outlast_a_rollback_until_an_operator_unsubscribes() {
         let sandbox = &Db::fresh(4).await;
         let old = || {
