@@ -1,7 +1,7 @@
 //! The guide's recipe for changing a message's shape.
 
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
-use inbox_runtime::admin::Filter;
+use inbox_runtime::admin::{AdminError, Filter};
 use inbox_runtime::{Envelope, Tx, inbox_handler};
 use sqlx::Postgres;
 
@@ -39,13 +39,15 @@ fn the_guide_has_this_code() {
     }
 }
 
+fn sent(id: &str, kind: &str, body: &'static str) -> Envelope {
+    Envelope::new(body).id(id).message_type(kind)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn both_shapes_are_charged_once_even_if_the_new_one_arrives_before_its_handler() {
     let sandbox = Postgres::fresh(10).await;
     sandbox.run("CREATE TABLE charges (cents bigint)").await;
     let old_version = || sandbox.inbox().fast_polls().register(charge_v1::handler());
-    let sent =
-        |id: &str, kind: &str, body: &'static str| Envelope::new(body).id(id).message_type(kind);
     let renamed = sent("m-1", "OrderPlaced", r#"{"amount":1}"#);
     let extended = sent("m-2", "OrderPlaced", r#"{"cents":10,"coupon":"XMAS"}"#);
     let early = sent("m-3", "OrderPlaced.v2", r#"{"lines":[100,1000]}"#);
@@ -74,4 +76,46 @@ async fn both_shapes_are_charged_once_even_if_the_new_one_arrives_before_its_han
     }
     running.stop().await;
     assert_eq!(total().await, 1111);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_purge_the_replay_needs_force_and_still_skips_a_processed_copy() {
+    let sandbox = Postgres::fresh(10).await;
+    sandbox.run("CREATE TABLE charges (cents bigint)").await;
+    let old_version = || sandbox.inbox().fast_polls().register(charge_v1::handler());
+    let expired = sent("m-1", "OrderPlaced", r#"{"cents":1}"#);
+    let early = sent("m-2", "OrderPlaced.v2", r#"{"lines":[10]}"#);
+    let repeated = sent("m-3", "OrderPlaced.v2", r#"{"lines":[100]}"#);
+    let total = || sandbox.number("SELECT sum(cents)::bigint FROM charges");
+
+    let running = old_version().start().await;
+    for message in [expired, early, repeated.clone()] {
+        sandbox.deliver(message).await;
+    }
+    running.stop().await;
+
+    // An unrelated claim expires while the dead letters wait for the deploy.
+    let age = "UPDATE inbox_processed_messages SET received_at = now() - interval '16 days';
+        UPDATE inbox_dead_letters SET first_failed_at = now() - interval '1 hour'";
+    sandbox.run(age).await;
+    let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+    admin.purge(&all, drop).await.unwrap();
+    assert_eq!(sandbox.claims_total().await, 0);
+
+    let running = old_version().register(charge::handler()).start().await;
+    let letters = admin.dead_letters();
+    let report = letters.replay_all(&all, drop).await.unwrap();
+    assert_eq!(report.errors.len(), 2, "{report:?}");
+    for (_, error) in &report.errors {
+        assert!(matches!(error, AdminError::NeedsForce { .. }), "{error}");
+    }
+    sandbox.deliver(repeated).await;
+    assert_eq!(total().await, 101);
+
+    let report = letters.force_replay_all(&all, drop).await.unwrap();
+    assert_eq!(report.changed, 2, "{report:?}");
+    let unfinished = "inbox_messages WHERE status <> 'done'";
+    sandbox.until_count(0, unfinished).await;
+    running.stop().await;
+    assert_eq!(total().await, 111);
 }
