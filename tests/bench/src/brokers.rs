@@ -1,5 +1,6 @@
 //! Measures how fast a durable backlog is consumed from a broker into PostgreSQL.
 
+mod batches;
 mod kafka;
 mod nats;
 mod rabbitmq;
@@ -9,6 +10,7 @@ mod sqs;
 use std::borrow::Cow;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -28,34 +30,57 @@ use self::nats::Nats;
 use self::rabbitmq::RabbitMq;
 use self::redis::Redis;
 use self::sqs::Sqs;
-use crate::Result;
 use crate::database::{Database, Path};
 use crate::document::{Part, Row};
 use crate::framework::{self, POOL, SOURCE};
 use crate::ledger::{self, Ledger as _, postgres};
+use crate::network::DelayProxy;
 use crate::options::{Options, variable};
 use crate::preloaded::Acks;
 use crate::results::{Comparison, Side, median};
 use crate::stopwatch::{Stopwatch, Taken};
 use crate::workload::{OrderPlaced, WORKERS, Work};
+use crate::{Result, progress};
 
 const ABOUT: &str = "\
 The default handler consumes a durable backlog into PostgreSQL on loopback, timed from the first ack to the last. The
-ratios compare it with the hand-written loop on the broker's own client. Both have 4 workers and a prefetch of 128,
-except that on Kafka, each hand-written worker reads one partition and commits every offset asynchronously.";
+ratios compare it with the hand-written loop on the broker's own client. \"5 ms\" and \"20 ms\" add that much to each
+round trip to the broker, and have at most three rounds.
+
+Both sides have 4 workers and a prefetch of 128, and no hand-written worker waits for the confirmation of an ack. On
+Redis and SQS, that side reads ahead, and acks each batch with one request. On Kafka, each of its workers reads one
+partition, with only librdkafka's limit on reading ahead, and offsets are committed in the background.";
+
+/// The time that is added to each round trip to the broker, for each column.
+const DISTANCES: [(Path, Duration); 3] = [
+    (Path::Direct, Duration::ZERO),
+    (Path::Delayed, Duration::from_millis(5)),
+    (Path::Delayed, Duration::from_millis(20)),
+];
+
+/// Limits the rounds with a distant broker, where preparing a turn takes longer than the turn itself.
+const MAX_DISTANT_ROUNDS: usize = 3;
 
 const PREFETCH: usize = 128;
 
 /// The maximum number of unconfirmed publishes.
-const PUBLISHED_AT_ONCE: usize = 32;
+const PUBLISHED_AT_ONCE: usize = 256;
 
 /// A broker, and the queue, topic or stream of one run.
 pub(crate) trait Broker: Sized {
     /// The framework's source for this queue.
     type Source: Source;
 
-    /// Connects to the server that `tests/bench/run` started.
-    async fn connect() -> Result<Self>;
+    /// The environment variable with the address of the server that `tests/bench/run` started.
+    const VARIABLE: &str;
+
+    const PROXY_FLAGS: &[&str] = &[];
+
+    /// Connects to the server. Both sides' consumers will use the same address.
+    async fn connect(address: String) -> Result<Self>;
+
+    /// Measures a request that takes the same route as the consumers' requests.
+    async fn round_trip(&self) -> Result<Duration>;
 
     /// Creates a new queue, publishes the messages and waits for their confirms.
     async fn fill(&mut self, work: &Work) -> Result<()>;
@@ -63,7 +88,7 @@ pub(crate) trait Broker: Sized {
     fn source(&self) -> Self::Source;
 
     /// Runs the hand-written consumer until the run ends. Each worker takes a delivery, processes it in a transaction
-    /// from the pool, and acks it.
+    /// from the pool, and acks it without waiting for the broker.
     async fn consume(
         &self,
         pool: &PgPool,
@@ -80,7 +105,8 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         name: "brokers",
         title: "From a broker",
         about: ABOUT,
-        columns: "source | speed | database CPU".to_owned(),
+        columns: "source | speed, loopback | speed, 5 ms | speed, 20 ms | database CPU, loopback"
+            .to_owned(),
         rows: vec![
             Row::new(
                 "rabbitmq",
@@ -108,13 +134,57 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
 }
 
 async fn compare<B: Broker>(database: &Database, options: &Options) -> Result<String> {
-    let mut broker = B::connect().await?;
+    let mut speeds = [None; DISTANCES.len()];
+    let mut server_cpu = None;
+    for (speed, (path, distance)) in speeds.iter_mut().zip(DISTANCES) {
+        if !options.paths.contains(&path) {
+            continue;
+        }
+        let comparison = compare_at::<B>(database, options, distance).await;
+        let comparison = comparison.map_err(|error| format!("{distance:?} away: {error}"))?;
+        *speed = comparison.speed();
+        if path == Path::Direct {
+            server_cpu = comparison.server_cpu();
+        }
+    }
+    let speeds = speeds.map(median).join(" | ");
+    Ok(format!("{speeds} | {}", median(server_cpu)))
+}
+
+async fn compare_at<B: Broker>(
+    database: &Database,
+    options: &Options,
+    distance: Duration,
+) -> Result<Comparison> {
+    let address = variable(B::VARIABLE)?;
+    let (_proxy, address, rounds) = if distance.is_zero() {
+        (None, address, options.rounds)
+    } else {
+        let (proxy, address) = DelayProxy::to_broker(&address, distance, B::PROXY_FLAGS).await?;
+        (Some(proxy), address, options.rounds.min(MAX_DISTANT_ROUNDS))
+    };
+    let mut broker = B::connect(address).await?;
     let turn = async |side, messages| run(&mut broker, database, side, messages).await;
-    let comparison = Comparison::of(options.rounds, options.long_seconds(), turn).await?;
-    comparison.print_details(Path::Direct);
-    Ok([comparison.speed(), comparison.server_cpu()]
-        .map(median)
-        .join(" | "))
+    let comparison = Comparison::of(rounds, options.long_seconds(), turn).await?;
+    comparison.print_details(&format!("{} ms", distance.as_millis()));
+
+    let round_trip = broker.round_trip().await?;
+    progress::tell(format_args!("    a round trip takes {round_trip:.1?}"));
+    if round_trip < distance {
+        return Err("the client bypasses the proxy".into());
+    }
+    Ok(comparison)
+}
+
+/// Returns the shortest time of several requests, which leaves out the time to connect.
+async fn fastest<T>(mut request: impl AsyncFnMut() -> Result<T>) -> Result<Duration> {
+    let mut fastest = Duration::MAX;
+    for _ in 0..10 {
+        let started = Instant::now();
+        request().await?;
+        fastest = fastest.min(started.elapsed());
+    }
+    Ok(fastest)
 }
 
 /// Runs one side on a new queue and empty tables, then checks both.

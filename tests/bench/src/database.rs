@@ -84,7 +84,7 @@ impl Database {
         let database = Self {
             admin: admin_options.connect().await?,
             admin_options,
-            proxy: DelayProxy::to(options.get_host(), options.get_port()).await?,
+            proxy: DelayProxy::to_database(options.get_host(), options.get_port()).await?,
             options,
             server: Pid(postmaster.trim().parse()?),
             version,

@@ -103,7 +103,7 @@ pub(crate) fn calls(database: &Database) -> Part<'_> {
 
 pub(crate) fn backlog(database: &Database) -> Part<'_> {
     let cells = async move {
-        let mut kafka = Kafka::connect().await?;
+        let mut kafka = Kafka::connect(variable(Kafka::VARIABLE)?).await?;
         kafka.make_topic(PARTITIONS).await?;
         fill(&kafka).await?;
         progress::tell(format_args!("  published the backlog"));

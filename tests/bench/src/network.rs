@@ -1,14 +1,15 @@
 //! Starts the `delay_proxy` program.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
 use crate::Result;
 
-/// The delay in each direction, in microseconds: half of a typical round trip within one availability zone.
-const DELAY: &str = "250";
+/// A typical round trip within one availability zone.
+const SAME_ZONE: Duration = Duration::from_micros(500);
 
 /// A running proxy. It exits when this value is dropped or this process exits.
 #[derive(Debug)]
@@ -20,10 +21,30 @@ pub(crate) struct DelayProxy {
 }
 
 impl DelayProxy {
-    pub(crate) async fn to(host: &str, port: u16) -> Result<Self> {
+    pub(crate) async fn to_database(host: &str, port: u16) -> Result<Self> {
+        Self::start(&format!("{host}:{port}"), SAME_ZONE, &[]).await
+    }
+
+    /// Starts a proxy to the broker at this URL or address. Also returns the one that leads through the proxy.
+    pub(crate) async fn to_broker(
+        url: &str,
+        round_trip: Duration,
+        flags: &[&str],
+    ) -> Result<(Self, String)> {
+        let target = url
+            .split(['/', '@'])
+            .find(|part| part.starts_with("127.0.0.1:"));
+        let target = target.ok_or("the broker is not on loopback")?;
+        let proxy = Self::start(target, round_trip, flags).await?;
+        let url = url.replace(target, &format!("127.0.0.1:{}", proxy.port));
+        Ok((proxy, url))
+    }
+
+    async fn start(target: &str, round_trip: Duration, flags: &[&str]) -> Result<Self> {
         let program = std::env::current_exe()?.with_file_name("delay_proxy");
         let mut process = Command::new(&program)
-            .args([&format!("{host}:{port}"), DELAY])
+            .args([target, &(round_trip / 2).as_micros().to_string()])
+            .args(flags)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

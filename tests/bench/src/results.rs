@@ -70,12 +70,11 @@ impl Comparison {
     }
 
     /// Prints the figures that the tables leave out.
-    pub(crate) fn print_details(&self, path: Path) {
+    pub(crate) fn print_details(&self, condition: &str) {
         for (name, ratio) in [("speed", self.speed()), ("server CPU", self.server_cpu())] {
             if let Some(ratio) = ratio {
                 progress::tell(format_args!(
-                    "  {}: {name} {ratio} (min / median / max)",
-                    path.name()
+                    "  {condition}: {name} {ratio} (min / median / max)"
                 ));
             }
         }
@@ -106,7 +105,7 @@ pub(crate) async fn on_each_path(
     for &path in &options.paths {
         let comparison = compare(path).await;
         if let Some(comparison) = comparison.map_err(|error| format!("{}: {error}", path.name()))? {
-            comparison.print_details(path);
+            comparison.print_details(path.name());
             speed[path as usize] = comparison.speed();
             server_cpu[path as usize] = comparison.server_cpu();
         }

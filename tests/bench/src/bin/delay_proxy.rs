@@ -1,6 +1,7 @@
-//! A loopback TCP proxy that adds a fixed delay in each direction, to simulate a database on another machine.
+//! A loopback TCP proxy that adds a fixed delay in each direction, to simulate a server on another machine.
 //!
-//! `delay_proxy HOST:PORT MICROSECONDS` prints the port that it listens on, and exits when its stdin is closed.
+//! `delay_proxy HOST:PORT MICROSECONDS [--kafka]` prints the port that it listens on, and exits when its stdin is
+//! closed. With `--kafka`, it replaces the address that the broker advertises with its own.
 //!
 //! It is a separate program so that its CPU time is not measured. The delay is constant, so a single thread with one
 //! FIFO queue can serve any number of bytes in transit.
@@ -30,7 +31,7 @@ fn serve(
     let mut argument = || {
         arguments
             .next()
-            .ok_or("usage: delay_proxy HOST:PORT MICROSECONDS")
+            .ok_or("usage: delay_proxy HOST:PORT MICROSECONDS [--kafka]")
     };
     let target = argument()?.parse()?;
     let delay = Duration::from_micros(argument()?.parse()?);
@@ -38,8 +39,27 @@ fn serve(
     println!("{}", listener.local_addr()?.port());
     // By default the kernel adds up to 50 microseconds to every wait.
     rustix::thread::set_current_timer_slack(NonZeroU64::new(1))?;
-    Proxy::new(target, delay).run(&listener, &io::stdin())?;
+    let mut proxy = Proxy::new(target, delay);
+    if arguments.next().as_deref() == Some("--kafka") {
+        proxy.advertised_port = Some(listener.local_addr()?.port());
+    }
+    proxy.run(&listener, &io::stdin())?;
     Ok(())
+}
+
+/// Replaces the broker's port in Kafka's responses, where it follows the host as a 32-bit number.
+///
+/// A client would otherwise ask the proxy only for metadata, and then connect to the broker itself. The responses that
+/// contain an address are small, so on loopback they arrive in one piece.
+fn advertise(bytes: &mut [u8], broker: SocketAddr, port: u16) {
+    let host = broker.ip().to_string();
+    let encode = |port: u16| [host.as_bytes(), &i32::from(port).to_be_bytes()].concat();
+    let (old, new) = (encode(broker.port()), encode(port));
+    for start in 0..bytes.len() {
+        if bytes[start..].starts_with(&old) {
+            bytes[start..][..new.len()].copy_from_slice(&new);
+        }
+    }
 }
 
 /// One direction of a connection.
@@ -60,6 +80,8 @@ struct Chunk {
 struct Proxy {
     target: SocketAddr,
     delay: Duration,
+    /// The port that clients are told to use, if the target is a Kafka broker.
+    advertised_port: Option<u16>,
     pipes: BTreeMap<u64, Pipe>,
     next_pipe: u64,
     on_their_way: VecDeque<Chunk>,
@@ -71,6 +93,7 @@ impl Proxy {
         Self {
             target,
             delay,
+            advertised_port: None,
             pipes: BTreeMap::new(),
             next_pipe: 0,
             on_their_way: VecDeque::new(),
@@ -146,6 +169,9 @@ impl Proxy {
         };
         let count = pipe.from.read(&mut self.buffer).unwrap_or(0);
         pipe.ended = count == 0;
+        if let Some(port) = self.advertised_port {
+            advertise(&mut self.buffer[..count], self.target, port);
+        }
         self.on_their_way.push_back(Chunk {
             due: Instant::now() + self.delay,
             pipe: number,

@@ -13,9 +13,9 @@ use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, block_in_place};
 
-use super::{Broker, WORKERS, process, publish, unique, until, variable};
+use super::{Broker, WORKERS, fastest, process, publish, unique, until};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -77,9 +77,13 @@ impl Kafka {
         Ok(())
     }
 
-    /// Creates a consumer that reads one partition from its beginning.
+    /// Creates a consumer that reads one partition from its beginning, and commits as often as the framework does.
     fn reader(&self, partition: i32) -> Result<StreamConsumer> {
-        let reader: StreamConsumer = Self::config(&self.brokers, &self.topic).create()?;
+        let reader: StreamConsumer = Self::config(&self.brokers, &self.topic)
+            .set("enable.auto.commit", "true")
+            .set("auto.commit.interval.ms", "20")
+            .set("enable.auto.offset.store", "false")
+            .create()?;
         let mut from = TopicPartitionList::new();
         from.add_partition_offset(&self.topic, partition, Offset::Beginning)?;
         reader.assign(&from)?;
@@ -90,13 +94,32 @@ impl Kafka {
 impl Broker for Kafka {
     type Source = KafkaSource;
 
-    async fn connect() -> Result<Self> {
-        let brokers = variable("KAFKA_BROKERS")?;
+    const VARIABLE: &str = "KAFKA_BROKERS";
+    const PROXY_FLAGS: &[&str] = &["--kafka"];
+
+    async fn connect(brokers: String) -> Result<Self> {
         Ok(Self {
             admin: Self::config(&brokers, "").create()?,
             topic: String::new(),
             brokers,
         })
+    }
+
+    async fn round_trip(&self) -> Result<Duration> {
+        let group: BaseConsumer = Self::config(&self.brokers, &self.topic).create()?;
+        // Fetches go to the address in the metadata.
+        let metadata = block_in_place(|| group.fetch_metadata(Some(&self.topic), LIMIT))?;
+        for broker in metadata.brokers() {
+            let advertised = format!("{}:{}", broker.host(), broker.port());
+            if advertised != self.brokers {
+                return Err(format!("the broker advertises {advertised}").into());
+            }
+        }
+        // Like a commit, this request goes to the coordinator, whose address comes from another response.
+        let mut partitions = TopicPartitionList::new();
+        partitions.add_partition(&self.topic, 0);
+        let request = || group.committed_offsets(partitions.clone(), LIMIT);
+        fastest(async || Ok(block_in_place(request)?)).await
     }
 
     async fn fill(&mut self, work: &Work) -> Result<()> {
@@ -133,14 +156,14 @@ impl Broker for Kafka {
                     let message = reader.recv().await?;
                     let id = id_of(&message).ok_or("a message without an id")?;
                     process(&pool, &id, message.payload().unwrap_or_default()).await?;
-                    reader.commit_message(&message, CommitMode::Async)?;
+                    reader.store_offset_from_message(&message)?;
                     acks.one();
                 }
             });
         }
         until(done, &mut workers).await?;
         workers.shutdown().await;
-        // This commit is queued after the asynchronous ones.
+        // This commit is queued after the automatic ones.
         let commit = move || {
             readers
                 .iter()

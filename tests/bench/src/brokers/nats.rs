@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
 use async_nats::jetstream::{self, stream::Config};
@@ -12,7 +13,7 @@ use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Broker, PREFETCH, WORKERS, process, publish, unique, until, variable};
+use super::{Broker, PREFETCH, WORKERS, fastest, process, publish, unique, until};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -46,13 +47,18 @@ async fn connected(url: &str) -> Result<jetstream::Context> {
 impl Broker for Nats {
     type Source = JetStreamSource;
 
-    async fn connect() -> Result<Self> {
-        let url = variable("NATS_URL")?;
+    const VARIABLE: &str = "NATS_URL";
+
+    async fn connect(url: String) -> Result<Self> {
         Ok(Self {
             jetstream: connected(&url).await?,
             stream: String::new(),
             url,
         })
+    }
+
+    async fn round_trip(&self) -> Result<Duration> {
+        fastest(async || Ok(self.jetstream.query_account().await?)).await
     }
 
     async fn fill(&mut self, work: &Work) -> Result<()> {
@@ -62,7 +68,7 @@ impl Broker for Nats {
             .create_stream(Config {
                 name: self.stream.clone(),
                 subjects: vec![self.stream.clone()],
-                max_age: std::time::Duration::from_secs(24 * 60 * 60),
+                max_age: Duration::from_secs(24 * 60 * 60),
                 ..Config::default()
             })
             .await?;
@@ -70,6 +76,8 @@ impl Broker for Nats {
             .create_consumer(pull::Config {
                 durable_name: Some(CONSUMER.to_owned()),
                 ack_policy: AckPolicy::Explicit,
+                // The client requests a batch before it has used up the last one, so only the server can set a limit.
+                max_ack_pending: i64::try_from(PREFETCH)?,
                 ..pull::Config::default()
             })
             .await?;
@@ -107,8 +115,7 @@ impl Broker for Nats {
                         &message.payload,
                     )
                     .await?;
-                    // The framework also waits for the server to confirm each ack.
-                    message.double_ack().await?;
+                    message.ack().await?;
                     acks.one();
                 }
                 Result::Ok(())
@@ -116,15 +123,23 @@ impl Broker for Nats {
         }
         until(done, &mut workers).await?;
         workers.shutdown().await;
-        Ok(())
+        Ok(jetstream.client().flush().await?)
     }
 
     async fn check_empty(&mut self) -> Result<()> {
         let mut consumer = self.consumer(&self.jetstream).await?;
-        let seen = consumer.info().await?;
-        let left = seen.num_pending + seen.num_ack_pending as u64;
-        if left > 0 {
-            return Err(format!("{left} messages are left in the stream").into());
+        // The last acks may still be in transit.
+        let deadline = Instant::now() + Duration::from_secs(5);
+        loop {
+            let seen = consumer.info().await?;
+            let left = seen.num_pending + seen.num_ack_pending as u64;
+            if left == 0 {
+                break;
+            }
+            if Instant::now() > deadline {
+                return Err(format!("{left} messages are left in the stream").into());
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         self.jetstream.delete_stream(&self.stream).await?;
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::stream::TryStreamExt as _;
 use inbox_runtime::brokers::rabbitmq::{RabbitMq as Server, RabbitMqSource};
@@ -14,7 +15,7 @@ use sqlx::PgPool;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::{Broker, PREFETCH, WORKERS, process, publish, unique, until, variable};
+use super::{Broker, PREFETCH, WORKERS, fastest, process, publish, unique, until};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -40,8 +41,9 @@ impl RabbitMq {
 impl Broker for RabbitMq {
     type Source = RabbitMqSource;
 
-    async fn connect() -> Result<Self> {
-        let url = variable("AMQP_URL")?;
+    const VARIABLE: &str = "AMQP_URL";
+
+    async fn connect(url: String) -> Result<Self> {
         let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
         Ok(Self {
             channel: connection.create_channel().await?,
@@ -49,6 +51,11 @@ impl Broker for RabbitMq {
             url,
             _connection: connection,
         })
+    }
+
+    async fn round_trip(&self) -> Result<Duration> {
+        let options = BasicQosOptions::default();
+        fastest(async || Ok(self.channel.basic_qos(1, options).await?)).await
     }
 
     async fn fill(&mut self, work: &Work) -> Result<()> {

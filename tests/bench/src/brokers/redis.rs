@@ -2,16 +2,18 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
+use async_trait::async_trait;
 use inbox_runtime::brokers::redis::{Redis as Server, RedisSource};
 use redis::aio::MultiplexedConnection;
 use redis::streams::StreamReadOptions;
 use redis::{AsyncConnectionConfig, AsyncTypedCommands as _, Client};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 
-use super::{Broker, PREFETCH, WORKERS, process, publish, unique, until, variable};
+use super::batches::{self, Queue, Received};
+use super::{Broker, fastest, publish, unique};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -19,35 +21,70 @@ use crate::workload::Work;
 const GROUP: &str = "bench";
 
 /// The server, and a stream on it.
+#[derive(Clone)]
 pub(crate) struct Redis {
     url: String,
+    conn: MultiplexedConnection,
     stream: String,
 }
 
-impl Redis {
-    async fn connection(&self) -> Result<MultiplexedConnection> {
-        let config = AsyncConnectionConfig::new().set_response_timeout(None);
-        let client = Client::open(&*self.url)?;
-        Ok(client
-            .get_multiplexed_async_connection_with_config(&config)
-            .await?)
+#[async_trait]
+impl Queue for Redis {
+    const BATCH: usize = 16;
+
+    async fn receive(&mut self, limit: usize) -> Result<Vec<Received>> {
+        let options = StreamReadOptions::default()
+            .group(GROUP, "by-hand")
+            .count(limit);
+        let read = self
+            .conn
+            .xread_options(&[&self.stream], &[">"], &options)
+            .await?;
+        let streams = read.unwrap_or_default().keys;
+        let entries = streams.into_iter().flat_map(|stream| stream.ids);
+        entries
+            .map(|entry| {
+                Ok(Received {
+                    id: entry.get("message-id").ok_or("no id")?,
+                    payload: entry.get("payload").ok_or("no payload")?,
+                    receipt: entry.id,
+                })
+            })
+            .collect()
+    }
+
+    async fn ack(mut self, receipts: Vec<String>) -> Result<()> {
+        self.conn.xack(&self.stream, GROUP, &receipts).await?;
+        Ok(())
     }
 }
 
 impl Broker for Redis {
     type Source = RedisSource;
 
-    async fn connect() -> Result<Self> {
+    const VARIABLE: &str = "REDIS_URL";
+
+    async fn connect(url: String) -> Result<Self> {
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        let conn = Client::open(&*url)?
+            .get_multiplexed_async_connection_with_config(&config)
+            .await?;
         Ok(Self {
-            url: variable("REDIS_URL")?,
+            url,
+            conn,
             stream: String::new(),
         })
     }
 
+    async fn round_trip(&self) -> Result<Duration> {
+        fastest(async || Ok(self.conn.clone().ping().await?)).await
+    }
+
     async fn fill(&mut self, work: &Work) -> Result<()> {
         self.stream = unique();
-        let mut conn = self.connection().await?;
-        conn.xgroup_create_mkstream(&self.stream, GROUP, 0).await?;
+        self.conn
+            .xgroup_create_mkstream(&self.stream, GROUP, 0)
+            .await?;
         let messages = work.messages().iter().map(Cow::Borrowed);
         publish(&Server::new(&self.url).publisher(), &self.stream, messages).await
     }
@@ -60,41 +97,17 @@ impl Broker for Redis {
         &self,
         pool: &PgPool,
         acks: &Arc<Acks>,
-        done: oneshot::Receiver<()>,
+        _done: oneshot::Receiver<()>,
     ) -> Result<()> {
-        let mut workers = JoinSet::new();
-        for worker in 0..WORKERS {
-            let mut conn = self.connection().await?;
-            let (stream, pool, acks) = (self.stream.clone(), pool.clone(), Arc::clone(acks));
-            let options = StreamReadOptions::default()
-                .group(GROUP, worker)
-                .count(PREFETCH / WORKERS)
-                .block(0);
-            workers.spawn(async move {
-                while let Some(read) = conn.xread_options(&[&stream], &[">"], &options).await? {
-                    for entry in read.keys.iter().flat_map(|key| &key.ids) {
-                        let id: String = entry.get("message-id").ok_or("no id")?;
-                        let payload: Vec<u8> = entry.get("payload").ok_or("no payload")?;
-                        process(&pool, &id, &payload).await?;
-                        conn.xack(&stream, GROUP, &[&entry.id]).await?;
-                        acks.one();
-                    }
-                }
-                Result::Ok(())
-            });
-        }
-        until(done, &mut workers).await?;
-        workers.shutdown().await;
-        Ok(())
+        batches::consume(self.clone(), pool, acks).await
     }
 
     async fn check_empty(&mut self) -> Result<()> {
-        let mut conn = self.connection().await?;
-        let left = conn.xpending(&self.stream, GROUP).await?.count();
+        let left = self.conn.xpending(&self.stream, GROUP).await?.count();
         if left > 0 {
             return Err(format!("{left} entries are still pending").into());
         }
-        conn.del(&self.stream).await?;
+        self.conn.del(&self.stream).await?;
         Ok(())
     }
 }

@@ -1,17 +1,20 @@
 //! Amazon SQS: a standard queue on an emulator.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use async_trait::async_trait;
 use aws_sdk_sqs::config::{Credentials, Region};
 use aws_sdk_sqs::types::{DeleteMessageBatchRequestEntry, QueueAttributeName};
 use aws_sdk_sqs::{Client, Config};
+use futures_util::future::join_all;
 use inbox_runtime::brokers::Publisher as _;
 use inbox_runtime::brokers::sqs::{Sqs as Service, SqsSource};
 use sqlx::PgPool;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 
-use super::{Broker, WORKERS, process, unique, variable};
+use super::batches::{self, Queue, Received};
+use super::{Broker, fastest, unique};
 use crate::Result;
 use crate::preloaded::Acks;
 use crate::workload::Work;
@@ -23,31 +26,40 @@ pub(crate) struct Sqs {
     url: String,
 }
 
-impl Sqs {
-    /// Receives ten messages, processes each and deletes them in one request. Repeats until the queue is empty.
-    async fn work(self, pool: PgPool, acks: Arc<Acks>) -> Result<()> {
+#[async_trait]
+impl Queue for Sqs {
+    const BATCH: usize = 10;
+
+    async fn receive(&mut self, limit: usize) -> Result<Vec<Received>> {
         let receive = self.client.receive_message().queue_url(&self.url);
         let receive = receive
-            .max_number_of_messages(10)
-            .wait_time_seconds(1)
+            .max_number_of_messages(i32::try_from(limit)?)
             .message_attribute_names("All");
-        while let messages @ [_, ..] = receive.clone().send().await?.messages() {
-            let mut delete = self.client.delete_message_batch().queue_url(&self.url);
-            for (place, message) in messages.iter().enumerate() {
+        let messages = receive.send().await?.messages.unwrap_or_default();
+        messages
+            .into_iter()
+            .map(|message| {
                 let id = message
                     .message_attributes()
                     .and_then(|all| all.get("message-id")?.string_value());
-                let body = message.body().unwrap_or_default().as_bytes();
-                process(&pool, id.ok_or("a message without an id")?, body).await?;
-                let entry = DeleteMessageBatchRequestEntry::builder()
-                    .id(place.to_string())
-                    .set_receipt_handle(message.receipt_handle.clone());
-                delete = delete.entries(entry.build()?);
-                // The framework's acks are also counted before the delete request.
-                acks.one();
-            }
-            delete.send().await?;
+                Ok(Received {
+                    id: id.ok_or("a message without an id")?.to_owned(),
+                    payload: message.body.unwrap_or_default().into_bytes(),
+                    receipt: message.receipt_handle.unwrap_or_default(),
+                })
+            })
+            .collect()
+    }
+
+    async fn ack(self, receipts: Vec<String>) -> Result<()> {
+        let mut delete = self.client.delete_message_batch().queue_url(&self.url);
+        for (place, receipt) in receipts.into_iter().enumerate() {
+            let entry = DeleteMessageBatchRequestEntry::builder()
+                .id(place.to_string())
+                .receipt_handle(receipt);
+            delete = delete.entries(entry.build()?);
         }
+        delete.send().await?;
         Ok(())
     }
 }
@@ -55,17 +67,23 @@ impl Sqs {
 impl Broker for Sqs {
     type Source = SqsSource;
 
-    async fn connect() -> Result<Self> {
+    const VARIABLE: &str = "SQS_ENDPOINT";
+
+    async fn connect(endpoint: String) -> Result<Self> {
         let config = Config::builder()
             .behavior_version_latest()
             .http_client(aws_smithy_http_client::Builder::new().build_http())
             .credentials_provider(Credentials::new("test", "test", None, None, "bench"))
             .region(Region::new("us-east-1"))
-            .endpoint_url(variable("SQS_ENDPOINT")?);
+            .endpoint_url(endpoint);
         Ok(Self {
             client: Client::from_conf(config.build()),
             url: String::new(),
         })
+    }
+
+    async fn round_trip(&self) -> Result<Duration> {
+        fastest(async || Ok(self.client.list_queues().send().await?)).await
     }
 
     async fn fill(&mut self, work: &Work) -> Result<()> {
@@ -77,7 +95,9 @@ impl Broker for Sqs {
             .await?;
         self.url = made.queue_url.ok_or("a queue without a URL")?;
         let publisher = Service::new(self.client.clone()).publisher();
-        for answer in publisher.publish_all(&self.url, work.messages()).await {
+        let chunks = work.messages().chunks(100);
+        let publishing = chunks.map(|messages| publisher.publish_all(&self.url, messages));
+        for answer in join_all(publishing).await.into_iter().flatten() {
             answer?;
         }
         Ok(())
@@ -86,7 +106,7 @@ impl Broker for Sqs {
     fn source(&self) -> SqsSource {
         // The final polls must not overlap the next run.
         let source = Service::new(self.client.clone()).queue(&self.url);
-        source.wait_time(std::time::Duration::from_secs(1))
+        source.wait_time(Duration::from_secs(1))
     }
 
     async fn consume(
@@ -95,12 +115,7 @@ impl Broker for Sqs {
         acks: &Arc<Acks>,
         _done: oneshot::Receiver<()>,
     ) -> Result<()> {
-        let workers = (0..WORKERS).map(|_| self.clone().work(pool.clone(), Arc::clone(acks)));
-        JoinSet::from_iter(workers)
-            .join_all()
-            .await
-            .into_iter()
-            .collect()
+        batches::consume(self.clone(), pool, acks).await
     }
 
     async fn check_empty(&mut self) -> Result<()> {

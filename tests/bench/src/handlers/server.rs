@@ -117,6 +117,6 @@ async fn port_on(path: Path, host: &str, port: u16) -> Result<(u16, Option<Delay
     if path == Path::Direct {
         return Ok((port, None));
     }
-    let proxy = DelayProxy::to(host, port).await?;
+    let proxy = DelayProxy::to_database(host, port).await?;
     Ok((proxy.port(), Some(proxy)))
 }
