@@ -3,6 +3,7 @@
 use serde_json::json;
 use sqlx::ConnectOptions as _;
 use tokio::io::AsyncWriteExt as _;
+use tokio::process::ChildStdin;
 
 use crate::Result;
 use crate::database::{Database, Path};
@@ -11,7 +12,7 @@ use crate::ledger::{self, LOOP_POOL};
 use crate::options::Options;
 use crate::program::Program;
 use crate::results::{Comparison, RATIOS, Side, on_each_path};
-use crate::stopwatch::Taken;
+use crate::stopwatch::{Pid, Taken};
 use crate::workload::{WORKERS, Work, read};
 
 const ABOUT: &str = "\
@@ -34,7 +35,7 @@ They do not guarantee the same:
 
 /// How a queue is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Usage {
+pub(crate) enum Usage {
     /// Each job is enqueued separately.
     OneByOne,
     /// Many jobs are enqueued with one statement, and the handler claims each message first.
@@ -94,7 +95,12 @@ async fn compare(
             let work = Work::of(messages)?;
             let taken = match side {
                 Side::ByHand => ledger::run_loop(&pool, work, Some(database.server())).await?,
-                Side::Contender => run(database, path, &work, queue, usage).await?,
+                Side::Contender => {
+                    let mut queue = JobQueue::start(database, path, queue, usage).await?;
+                    let taken = queue.turn(&work).await?;
+                    queue.stop().await?;
+                    taken
+                }
             };
             let has_claims = side == Side::ByHand || usage.claims();
             ledger::check(&pool, messages, if has_claims { messages } else { 0 }).await?;
@@ -107,29 +113,47 @@ async fn compare(
     .await
 }
 
-async fn run(
-    database: &Database,
-    path: Path,
-    work: &Work,
-    queue: &str,
-    usage: Usage,
-) -> Result<Taken> {
-    let messages = work.messages().iter();
-    let jobs = messages
-        .map(|message| read(message).map(|(id, order)| json!({ "id": id, "order": order })))
-        .collect::<Result<Vec<_>>>()?;
-    let run = json!({
-        "queue": queue,
-        "url": database.place(path).to_url_lossy().as_str(),
-        "concurrency": WORKERS,
-        "claims": usage.claims(),
-        "one_by_one": matches!(usage, Usage::OneByOne | Usage::Workflow),
-        "jobs": jobs,
-    });
-    let (mut program, mut input) = Program::start("INBOX_BENCH_QUEUES", &[])?;
-    input.write_all(&serde_json::to_vec(&run)?).await?;
-    drop(input);
-    let taken = program.turn(database.server(), work.count()).await?;
-    program.stop().await?;
-    Ok(taken)
+/// A running job queue, which starts with new tables.
+pub(crate) struct JobQueue {
+    program: Program,
+    input: ChildStdin,
+    server: Pid,
+}
+
+impl JobQueue {
+    pub(crate) async fn start(
+        database: &Database,
+        path: Path,
+        queue: &str,
+        usage: Usage,
+    ) -> Result<Self> {
+        let run = json!({
+            "queue": queue,
+            "url": database.place(path).to_url_lossy().as_str(),
+            "concurrency": WORKERS,
+            "claims": usage.claims(),
+            "one_by_one": matches!(usage, Usage::OneByOne | Usage::Workflow),
+        });
+        let (program, mut input) = Program::start("INBOX_BENCH_QUEUES", &[])?;
+        input.write_all(format!("{run}\n").as_bytes()).await?;
+        Ok(Self {
+            program,
+            input,
+            server: database.server(),
+        })
+    }
+
+    /// Enqueues a job for each message, and waits for their effects.
+    pub(crate) async fn turn(&mut self, work: &Work) -> Result<Taken> {
+        let messages = work.messages().iter();
+        let jobs = messages
+            .map(|message| read(message).map(|(id, order)| json!({ "id": id, "order": order })))
+            .collect::<Result<serde_json::Value>>()?;
+        self.input.write_all(format!("{jobs}\n").as_bytes()).await?;
+        self.program.turn(self.server, work.count()).await
+    }
+
+    pub(crate) async fn stop(self) -> Result<()> {
+        self.program.stop().await
+    }
 }

@@ -1,7 +1,8 @@
 //! Runs one job queue once, on behalf of the benchmark.
 //!
-//! Reads a [`Run`] as JSON and recreates the queue's tables. Prints `started` before enqueuing the first job, and
-//! `done` after the last effect is committed. The benchmark measures the time between the two and checks the effects.
+//! Reads a [`Run`] as a line of JSON and recreates the queue's tables. Each further line has the jobs of one turn.
+//! Prints `started` before enqueuing a turn's first job, and `done` after its last effect is committed. The benchmark
+//! measures the time between the two and checks the effects.
 
 mod on_apalis;
 mod on_dbos;
@@ -10,11 +11,11 @@ mod on_river;
 mod on_sqlxmq;
 mod run;
 
-use run::{Result, Run};
+use run::{Result, Run, read_line};
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let run: &Run = Box::leak(serde_json::from_reader(std::io::stdin().lock())?);
+    let run: &Run = Box::leak(read_line().await?.ok_or("there is no input")?);
     match run.queue.as_str() {
         "apalis-postgres" => on_apalis::measure(run).await,
         "dbos" => on_dbos::measure(run).await,

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::{TryStreamExt as _, stream};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -15,9 +16,6 @@ pub const TOGETHER: usize = 100;
 /// Time for a worker to register and start listening. It is not measured.
 const SETTLING: Duration = Duration::from_millis(100);
 
-/// Time for the benchmark to read the connections' CPU time and to kill this process.
-const LINGERING: Duration = Duration::from_secs(5);
-
 #[derive(Debug, Deserialize)]
 pub struct Run {
     pub queue: String,
@@ -27,9 +25,9 @@ pub struct Run {
     pub claims: bool,
     /// Whether jobs are enqueued one by one, as a consumer receives them. There is one enqueuing task per handler.
     pub one_by_one: bool,
-    jobs: Vec<Job>,
+    /// How many jobs of this turn have not committed yet.
     #[serde(skip)]
-    committed: AtomicUsize,
+    remaining: AtomicUsize,
     #[serde(skip)]
     done: Notify,
 }
@@ -47,8 +45,17 @@ pub struct OrderPlaced {
     note: String,
 }
 
+/// Parses the next line of the input, if there is one.
+pub async fn read_line<T: DeserializeOwned>() -> Result<Option<T>> {
+    let line = tokio::task::spawn_blocking(|| std::io::stdin().lines().next());
+    match line.await? {
+        Some(line) => Ok(Some(serde_json::from_str(&line?)?)),
+        None => Ok(None),
+    }
+}
+
 impl Run {
-    /// Adds all jobs while `worker` runs, and waits for their effects.
+    /// Adds each turn's jobs while `worker` runs, and waits for their effects.
     pub async fn feed(
         &self,
         worker: impl Future<Output = impl std::fmt::Debug>,
@@ -56,18 +63,20 @@ impl Run {
     ) -> Result<()> {
         let feeding = async {
             tokio::time::sleep(SETTLING).await;
-            println!("started");
             let (together, tasks) = if self.one_by_one {
                 (1, self.concurrency)
             } else {
                 (TOGETHER, 1)
             };
-            stream::iter(self.jobs.chunks(together).map(Ok))
-                .try_for_each_concurrent(tasks, |jobs| add(jobs))
-                .await?;
-            self.done.notified().await;
-            println!("done");
-            tokio::time::sleep(LINGERING).await;
+            while let Some(jobs) = read_line::<Vec<Job>>().await? {
+                self.remaining.store(jobs.len(), Ordering::Relaxed);
+                println!("started");
+                stream::iter(jobs.chunks(together).map(Ok))
+                    .try_for_each_concurrent(tasks, |jobs| add(jobs))
+                    .await?;
+                self.done.notified().await;
+                println!("done");
+            }
             Ok(())
         };
         tokio::select! {
@@ -77,7 +86,7 @@ impl Run {
     }
 
     pub fn count_commit(&self) {
-        if self.committed.fetch_add(1, Ordering::Relaxed) + 1 == self.jobs.len() {
+        if self.remaining.fetch_sub(1, Ordering::Relaxed) == 1 {
             self.done.notify_one();
         }
     }
