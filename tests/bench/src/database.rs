@@ -30,6 +30,7 @@ const EMPTY: &str = "
         END LOOP;
         EXECUTE (SELECT 'TRUNCATE ledger, accounts, ' || string_agg(tablename, ', ') FROM pg_tables
             WHERE tablename LIKE 'inbox%' AND tablename <> 'inbox_namespace');
+        ALTER TABLE inbox_messages ALTER COLUMN payload SET COMPRESSION default;
     END $$";
 
 /// How the clients reach the server.

@@ -56,7 +56,8 @@ pub(crate) struct Document {
 impl Document {
     /// Measures and prints the selected rows, continuing after a failure. Copies the others from the `previous` page.
     pub(crate) async fn measure(&mut self, part: Part<'_>, options: &Options, previous: &str) {
-        let limit = Duration::from_secs_f64(300.0 + 90.0 * options.seconds * options.rounds as f64);
+        let limit = Duration::from_secs_f64(300.0 + 90.0 * options.seconds * options.rounds as f64)
+            + options.snapshot_limit;
         let rule = "---|".repeat(part.columns.split('|').count());
         let head = format!("| row | {} |\n|---|{rule}", part.columns);
         if part.names().any(|name| options.selects(name)) {

@@ -1,6 +1,6 @@
 //! Runs an inbox during a measurement, and explains its failures.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_runtime::monitor::Monitor;
 use inbox_runtime::{Inbox, InboxBuilder};
@@ -59,4 +59,24 @@ pub(crate) async fn until(condition: impl Fn() -> bool) {
     while !condition() {
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+}
+
+/// Returns when the condition began to hold, within about 0.1 ms. Polls on a thread, because tokio's timers have a
+/// resolution of a millisecond, which is as long as a whole message takes.
+pub(crate) async fn instant_when(condition: impl Fn() -> bool + Send + 'static) -> Result<Instant> {
+    const LIMIT: Duration = Duration::from_secs(10);
+    let started = Instant::now();
+    if condition() {
+        return Ok(started);
+    }
+    let polling = tokio::task::spawn_blocking(move || {
+        while !condition() {
+            if started.elapsed() > LIMIT {
+                return Err(format!("not done after {LIMIT:?}").into());
+            }
+            std::thread::sleep(Duration::from_micros(50));
+        }
+        Ok(Instant::now())
+    });
+    polling.await?
 }

@@ -1,9 +1,9 @@
 //! The first table: every way of running a handler, compared with the hand-written loop.
 
 mod http;
-mod postgres;
-mod server;
-mod variant;
+pub(crate) mod postgres;
+pub(crate) mod server;
+pub(crate) mod variant;
 
 use std::time::UNIX_EPOCH;
 

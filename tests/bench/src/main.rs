@@ -14,12 +14,16 @@ mod ledger;
 mod memory;
 mod network;
 mod options;
+mod payloads;
 mod preloaded;
 mod program;
 mod progress;
 mod queues;
+mod quiet;
 mod results;
+mod snapshots;
 mod stopwatch;
+mod svg;
 mod workload;
 
 use std::process::ExitCode;
@@ -31,6 +35,7 @@ use options::Options;
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/benchmark.md");
+const PLOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/snapshot.svg");
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -53,12 +58,16 @@ async fn main() -> ExitCode {
 async fn bench() -> Result<()> {
     let options = Options::from_arguments(std::env::args().skip(1))?;
     let database = Database::create().await?;
+    let curves = snapshots::Curves::default();
     let parts = [
         handlers::part(&database, &options),
+        payloads::part(&database, &options),
+        quiet::part(&database, &options),
         memory::calls(&database),
         memory::backlog(&database),
         brokers::part(&database, &options),
         queues::part(&database, &options),
+        snapshots::part(&database, &options, &curves),
         drivers::part(&database, &options),
     ];
     let names = Vec::from_iter(parts.iter().flat_map(Part::names));
@@ -83,6 +92,12 @@ async fn bench() -> Result<()> {
     }
     if options.write_docs {
         std::fs::write(PAGE, document.page(&conditions))?;
+        match curves.svg() {
+            Some(svg) => std::fs::write(PLOT, svg)?,
+            None => progress::tell(format_args!(
+                "kept the plot, which needs all rows of `snapshots`"
+            )),
+        }
     }
     document.result()
 }

@@ -2,17 +2,22 @@
 
 use std::fmt::Display;
 use std::str::FromStr;
+use std::time::Duration;
 
 use crate::database::Path;
 
-const KNOWN: &str =
-    "--only NAME,NAME,.., --seconds N, --rounds N, --no-latency, --latency, --write-docs";
+const KNOWN: &str = "--only NAME,NAME,.., --seconds N, --rounds N, --snapshot-messages N, --snapshot-seconds N, \
+    --no-latency, --latency, --write-docs";
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Options {
     /// The approximate duration of one turn.
     pub(crate) seconds: f64,
     pub(crate) rounds: usize,
+    /// The number of messages in a run with an old snapshot.
+    pub(crate) snapshot_messages: usize,
+    /// The time after which such a run starts no further turn.
+    pub(crate) snapshot_limit: Duration,
     /// The names of the selected parts and rows.
     pub(crate) only: Vec<String>,
     pub(crate) paths: Vec<Path>,
@@ -27,7 +32,9 @@ impl Options {
         let mut options = Self {
             seconds: 0.35,
             rounds: 5,
-            only: list("handlers,calls,memory,brokers"),
+            snapshot_messages: 50_000,
+            snapshot_limit: Duration::from_mins(1),
+            only: list("handlers,payloads,quiet,calls,memory,brokers"),
             paths: Path::ALL.to_vec(),
             write_docs: false,
         };
@@ -39,6 +46,12 @@ impl Options {
                 "--latency" => options.paths = vec![Path::Delayed],
                 "--seconds" => options.seconds = within(&name, &value()?, 0.05, 20.0)?,
                 "--rounds" => options.rounds = within(&name, &value()?, 1, 1_000)?,
+                "--snapshot-messages" => {
+                    options.snapshot_messages = within(&name, &value()?, 500, 500_000)?;
+                }
+                "--snapshot-seconds" => {
+                    options.snapshot_limit = Duration::from_secs(within(&name, &value()?, 1, 240)?);
+                }
                 "--only" => options.only = list(&value()?),
                 _ => return Err(format!("unknown option `{name}`\n  help: {KNOWN}")),
             }

@@ -13,7 +13,7 @@ pub(crate) const RATIOS: &str =
     "speed, loopback | speed, 0.5 ms | server CPU, loopback | server CPU, 0.5 ms";
 
 /// The number of messages in the first turn, which prepares the statements.
-const FIRST_TURN: usize = 100;
+pub(crate) const FIRST_TURN: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
@@ -60,8 +60,7 @@ impl Comparison {
 
     /// Returns the ratio of the server's CPU time per message, if there is a server.
     pub(crate) fn server_cpu(&self) -> Option<Spread> {
-        let cost = |turn: &Taken| Some(turn.server?.as_secs_f64() / turn.messages as f64);
-        self.spread(|[by_hand, contender]| Some(cost(contender)? / cost(by_hand)?))
+        self.spread(|[by_hand, contender]| Some(contender.server_cost()? / by_hand.server_cost()?))
     }
 
     fn spread(&self, value: impl Fn(&[Taken; 2]) -> Option<f64>) -> Option<Spread> {

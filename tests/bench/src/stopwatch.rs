@@ -35,6 +35,11 @@ impl Taken {
         self.messages as f64 / self.elapsed.as_secs_f64()
     }
 
+    /// Returns the server's CPU time per message, in seconds.
+    pub(crate) fn server_cost(&self) -> Option<f64> {
+        Some(self.server?.as_secs_f64() / self.messages as f64)
+    }
+
     /// Returns how many messages can be processed in `seconds`.
     pub(crate) fn messages_in(&self, seconds: f64) -> usize {
         ((self.per_second() * seconds) as usize).max(100)

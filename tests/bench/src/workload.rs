@@ -16,6 +16,9 @@ pub(crate) const ACCOUNTS: i64 = 1_000;
 
 pub(crate) const WORKERS: usize = 4;
 
+/// The length of the note in a typical event.
+pub(crate) const NOTE_BYTES: usize = 200;
+
 /// Adds headers to a message, given its position.
 pub(crate) type Headers = fn(Envelope, usize) -> Envelope;
 
@@ -23,7 +26,7 @@ pub(crate) type Headers = fn(Envelope, usize) -> Envelope;
 pub(crate) struct OrderPlaced {
     pub(crate) account: i64,
     pub(crate) amount: i64,
-    /// Pads the payload to the size of a typical event.
+    /// Pads the payload.
     pub(crate) note: String,
 }
 
@@ -37,17 +40,18 @@ pub(crate) struct Work {
 impl Work {
     /// Creates `count` orders with UUID-style ids, spread over all accounts.
     pub(crate) fn of(count: usize) -> Result<Arc<Self>> {
-        Self::with_headers(count, |message, _| message)
+        Self::new(count, NOTE_BYTES, |message, _| message)
     }
 
-    pub(crate) fn with_headers(count: usize, headers: Headers) -> Result<Arc<Self>> {
+    pub(crate) fn new(count: usize, note_bytes: usize, headers: Headers) -> Result<Arc<Self>> {
         let mut random = fastrand::Rng::new();
+        let note = note(note_bytes, &mut random);
         let messages = (0..count)
             .map(|position| {
                 let order = OrderPlaced {
                     account: random.i64(0..ACCOUNTS),
                     amount: random.i64(1..1_000),
-                    note: "n".repeat(200),
+                    note: note.clone(),
                 };
                 let id = format!(
                     "{:08x}-{:04x}-4{:03x}-{:04x}-{:012x}",
@@ -96,6 +100,17 @@ impl Work {
         self.messages
             .get(self.taken.fetch_add(1, Ordering::Relaxed))
     }
+}
+
+/// Lists items with recurring words and random numbers. One repeated letter would cost almost nothing to compress.
+fn note(bytes: usize, random: &mut fastrand::Rng) -> String {
+    let mut note = String::new();
+    while note.len() < bytes {
+        let (item, quantity, cents) = (random.u32(..), random.u8(1..10), random.u16(..));
+        note += &format!("item: {item:08x}, quantity: {quantity}, cents: {cents}; ");
+    }
+    note.truncate(bytes);
+    note
 }
 
 /// Returns the id and the decoded payload, for the hand-written loop.

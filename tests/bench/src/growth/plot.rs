@@ -2,19 +2,7 @@
 
 use super::claims::{Layouts, Run};
 use super::size_name;
-
-/// Works in light and dark themes.
-const STYLE: &str = "
-  text { font: 12px system-ui, sans-serif; fill: #1f2328; }
-  .title { font-size: 15px; font-weight: 600; }
-  .figure, .tick { font-size: 10.5px; }
-  .ours { fill: #1f6feb; } .other { fill: #818b98; }
-  .spread { stroke: #1f2328; }
-  @media (prefers-color-scheme: dark) {
-    text { fill: #e6edf3; }
-    .ours { fill: #58a6ff; } .other { fill: #8b949e; }
-    .spread { stroke: #e6edf3; }
-  }";
+use crate::svg;
 
 const LEFT: f64 = 90.0;
 const TOP: f64 = 66.0;
@@ -53,18 +41,10 @@ const PANELS: [Panel; 3] = [
 pub(super) fn svg(layouts: &Layouts) -> String {
     let title = "The cost of a claim, by rows in the table";
     let bottom = TOP + PAIR * layouts[0].len() as f64;
-    let mut lines = vec![
-        format!(
-            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 820 {}" role="img">"#,
-            bottom + 26.0
-        ),
-        format!("<title>{title}</title>\n<style>{STYLE}\n</style>"),
-        format!(r#"<text class="title" x="12" y="22">{title}</text>"#),
-        format!(
-            r#"<text class="tick" x="{LEFT}" y="{}">Bars show the median of the rounds, and lines the minimum and maximum.</text>"#,
-            bottom + 14.0
-        ),
-    ];
+    let mut lines = vec![format!(
+        r#"<text class="tick" x="{LEFT}" y="{}">Bars show the median of the rounds, and lines the minimum and maximum.</text>"#,
+        bottom + 14.0
+    )];
     for (index, (samples, class)) in layouts.iter().zip(CLASSES).enumerate() {
         let x = LEFT + 2.0 * PANEL + 120.0 * index as f64;
         lines.push(format!(
@@ -84,7 +64,7 @@ pub(super) fn svg(layouts: &Layouts) -> String {
     for (index, panel) in PANELS.iter().enumerate() {
         lines.extend(panel.draw(LEFT + PANEL * index as f64, layouts));
     }
-    lines.join("\n") + "\n</svg>\n"
+    svg::document(title, bottom + 26.0, &lines)
 }
 
 impl Panel {

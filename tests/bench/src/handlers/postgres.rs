@@ -28,7 +28,7 @@ pub(super) async fn timed(
 }
 
 #[inbox_handler(consumer = "bench", mode = "stored", order_by = "header:group")]
-pub(super) async fn stored_ordered(
+pub(crate) async fn stored_ordered(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
     id: MessageId,
@@ -37,7 +37,7 @@ pub(super) async fn stored_ordered(
 }
 
 #[inbox_handler(consumer = "bench")]
-pub(super) async fn publishing(
+pub(crate) async fn publishing(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
     id: MessageId,

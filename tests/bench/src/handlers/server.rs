@@ -23,16 +23,16 @@ const SQLITE_TABLES: &str = "
         account INTEGER NOT NULL, amount INTEGER NOT NULL, msg_id TEXT NOT NULL)";
 
 /// A database with empty tables, as both sides reach it.
-pub(super) struct Server<Db: Ledger> {
-    pub(super) name: String,
-    pub(super) options: ConnectOptions<Db>,
-    pub(super) process: Option<Pid>,
+pub(crate) struct Server<Db: Ledger> {
+    pub(crate) name: String,
+    pub(crate) options: ConnectOptions<Db>,
+    pub(crate) process: Option<Pid>,
     _proxy: Option<DelayProxy>,
     _folder: Option<TempDir>,
 }
 
 impl Server<Postgres> {
-    pub(super) async fn postgres(database: &Database, path: Path) -> Result<Self> {
+    pub(crate) async fn postgres(database: &Database, path: Path) -> Result<Self> {
         database.empty().await?;
         Ok(Self {
             name: "PostgreSQL".to_owned(),
@@ -44,7 +44,7 @@ impl Server<Postgres> {
     }
 
     /// Adds the latency in front of the pooler, because hosts run it next to the database.
-    pub(super) async fn pooler(database: &Database, path: Path) -> Result<Self> {
+    pub(crate) async fn pooler(database: &Database, path: Path) -> Result<Self> {
         let version = variable("INBOX_BENCH_PGBOUNCER")?;
         // `tests/services` turns the cache off in the URL if the pooler does not support it.
         let is_uncached = variable("PGBOUNCER_URL")?.contains("statement-cache-capacity=0");
@@ -61,7 +61,7 @@ impl Server<Postgres> {
 }
 
 impl Server<MySql> {
-    pub(super) async fn mariadb(path: Path) -> Result<Self> {
+    pub(crate) async fn mariadb(path: Path) -> Result<Self> {
         let options: MySqlConnectOptions = variable("MYSQL_URL")?.parse()?;
         let admin = MySqlPool::connect_with(options.clone()).await?;
         let create = format!("DROP DATABASE IF EXISTS {DATABASE}; CREATE DATABASE {DATABASE}");
@@ -87,7 +87,7 @@ impl Server<MySql> {
 
 impl Server<Sqlite> {
     /// Returns `None` for the delayed path, because there is no network.
-    pub(super) async fn sqlite(path: Path) -> Result<Option<Self>> {
+    pub(crate) async fn sqlite(path: Path) -> Result<Option<Self>> {
         if path == Path::Delayed {
             return Ok(None);
         }

@@ -1,7 +1,8 @@
 //! Measures one way of running a handler.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use inbox_runtime::brokers::webhooks::Webhook;
@@ -23,12 +24,15 @@ use crate::ledger::{self, LOOP_POOL, Ledger, connect};
 use crate::options::Options;
 use crate::preloaded::Preloaded;
 use crate::results::{Comparison, Side, on_each_path};
-use crate::stopwatch::Stopwatch;
-use crate::workload::{Headers, Work};
+use crate::stopwatch::{Pid, Stopwatch, Taken};
+use crate::workload::{Headers, NOTE_BYTES, Work, read};
+
+/// Limits the payloads of one turn, which are all in memory.
+const MAX_TURN_BYTES: usize = 500_000_000;
 
 /// How messages reach the inbox.
 #[derive(Clone, Copy)]
-pub(super) enum Entry {
+pub(crate) enum Entry {
     Source,
     Process,
     Http(fn() -> Webhook),
@@ -36,51 +40,64 @@ pub(super) enum Entry {
 
 type Configure<Db> = fn(InboxBuilder<Db>) -> InboxBuilder<Db>;
 
-pub(super) struct Variant<Db: Ledger> {
+pub(crate) struct Variant<Db: Ledger> {
     handler: fn() -> HandlerFn<Db>,
     configure: Configure<Db>,
     headers: Headers,
+    note_bytes: usize,
+    /// How many consumers each message passes through.
+    consumers: usize,
     entry: Entry,
     is_partitioned: bool,
     has_relay: bool,
 }
 
 impl<Db: Ledger> Variant<Db> {
-    pub(super) fn of(handler: fn() -> HandlerFn<Db>) -> Self {
+    pub(crate) fn of(handler: fn() -> HandlerFn<Db>) -> Self {
         Self {
             handler,
             configure: |builder| builder,
             headers: |message, _| message,
+            note_bytes: NOTE_BYTES,
+            consumers: 1,
             entry: Entry::Source,
             is_partitioned: false,
             has_relay: false,
         }
     }
 
-    pub(super) fn configure(self, configure: Configure<Db>) -> Self {
+    pub(crate) fn configure(self, configure: Configure<Db>) -> Self {
         Self { configure, ..self }
     }
 
-    pub(super) fn headers(self, headers: Headers) -> Self {
+    pub(crate) fn headers(self, headers: Headers) -> Self {
         Self { headers, ..self }
     }
 
-    pub(super) fn entry(self, entry: Entry) -> Self {
+    pub(crate) fn note_bytes(self, note_bytes: usize) -> Self {
+        Self { note_bytes, ..self }
+    }
+
+    pub(crate) fn consumers(self, consumers: usize) -> Self {
+        Self { consumers, ..self }
+    }
+
+    pub(crate) fn entry(self, entry: Entry) -> Self {
         Self { entry, ..self }
     }
 
-    pub(super) fn partitioned(mut self) -> Self {
+    pub(crate) fn partitioned(mut self) -> Self {
         self.is_partitioned = true;
         self
     }
 
-    pub(super) fn relayed(mut self) -> Self {
+    pub(crate) fn relayed(mut self) -> Self {
         self.has_relay = true;
         self
     }
 
     /// Returns the cells of this variant's row. `server` returns `None` for a path that does not apply.
-    pub(super) async fn measure(
+    pub(crate) async fn measure(
         self,
         options: &Options,
         server: impl AsyncFn(Path) -> Result<Option<Server<Db>>>,
@@ -97,7 +114,30 @@ impl<Db: Ledger> Variant<Db> {
         Ok(format!("{name} | {ratios}"))
     }
 
-    async fn compare(&self, options: &Options, server: &Server<Db>) -> Result<Comparison> {
+    pub(crate) async fn compare(
+        &self,
+        options: &Options,
+        server: &Server<Db>,
+    ) -> Result<Comparison> {
+        // A busy relay waits up to 50 ms before it sends the last messages.
+        let seconds = if self.has_relay {
+            options.long_seconds()
+        } else {
+            options.seconds
+        };
+        self.run(server, async |sides| {
+            let turn = async |side, messages| sides.turn(side, messages).await;
+            Comparison::of(options.rounds, seconds, turn).await
+        })
+        .await
+    }
+
+    /// Runs the inbox while `measure` sends messages to either side, and then checks their effects.
+    pub(crate) async fn run<T>(
+        &self,
+        server: &Server<Db>,
+        measure: impl AsyncFnOnce(&mut Sides<'_, Db>) -> Result<T>,
+    ) -> Result<T> {
         let pool = connect::<Db>(server.options.clone(), POOL).await?;
         let loop_pool = connect::<Db>(server.options.clone(), LOOP_POOL).await?;
         let source = Preloaded::new();
@@ -118,49 +158,26 @@ impl<Db: Ledger> Variant<Db> {
             }
         };
         let inbox = builder.build().await?;
-        let (monitor, processor) = (inbox.monitor(), inbox.processor());
-
-        let (mut by_hand, mut by_inbox) = (0, 0);
-        let turn = async |side, messages: usize| {
-            let work = Work::with_headers(messages, self.headers)?;
-            if side == Side::ByHand {
-                by_hand += messages;
-                return ledger::run_loop(&loop_pool, work, server.process).await;
-            }
-            by_inbox += messages;
-            let stopwatch = Stopwatch::start(server.process)?;
-            match self.entry {
-                Entry::Source => source.deliver(work).await,
-                Entry::Process => {
-                    work.share(Db::WORKERS, |work| process(processor.clone(), work))
-                        .await?
-                }
-                Entry::Http(_) => {
-                    until(|| monitor.health().is_ready()).await;
-                    work.share(Db::WORKERS, |work| http::send(address, work))
-                        .await?;
-                }
-            }
-            until(|| self.finished(&monitor) >= by_inbox as u64).await;
-            stopwatch.stop(messages)
+        let mut sides = Sides {
+            variant: self,
+            server: server.process,
+            loop_pool: &loop_pool,
+            source,
+            address,
+            monitor: inbox.monitor(),
+            processor: inbox.processor(),
+            by_hand: 0,
+            by_inbox: 0,
         };
-        // A busy relay waits up to 50 ms before it sends the last messages.
-        let seconds = if self.has_relay {
-            options.long_seconds()
-        } else {
-            options.seconds
-        };
-        let comparing = Comparison::of(options.rounds, seconds, turn);
-        let comparison = framework::run(inbox, &loop_pool, comparing).await?;
+        let measured = framework::run(inbox, &loop_pool, Box::pin(measure(&mut sides))).await?;
 
-        let messages = by_hand + by_inbox;
         let claims = if self.is_partitioned {
-            by_hand
+            sides.by_hand
         } else {
-            messages
+            sides.by_hand + sides.by_inbox * self.consumers
         };
-        ledger::check(&loop_pool, messages, claims).await?;
-        Ok(comparison)
+        ledger::check(&loop_pool, sides.by_hand + sides.by_inbox, claims).await?;
+        Ok(measured)
     }
 
     fn builder(&self, pool: &Pool<Db>) -> InboxBuilder<Db> {
@@ -173,13 +190,85 @@ impl<Db: Ledger> Variant<Db> {
         }
         (self.configure)(builder)
     }
+}
 
-    /// Counts the messages that need no more work. An ack comes before a stored handler runs or the relay sends.
-    fn finished(&self, monitor: &Monitor) -> u64 {
-        if self.has_relay {
-            monitor.relay().map_or(0, |relay| relay.sent)
-        } else {
-            monitor.total().processed
+/// A running inbox and the hand-written loop, with the number of messages that each was given.
+pub(crate) struct Sides<'a, Db: Ledger> {
+    variant: &'a Variant<Db>,
+    server: Option<Pid>,
+    loop_pool: &'a Pool<Db>,
+    source: Preloaded,
+    address: SocketAddr,
+    monitor: Monitor,
+    processor: Processor<Db>,
+    by_hand: usize,
+    by_inbox: usize,
+}
+
+impl<Db: Ledger> Sides<'_, Db> {
+    /// Measures how one side processes a backlog.
+    pub(crate) async fn turn(&mut self, side: Side, messages: usize) -> Result<Taken> {
+        let messages = messages.min(MAX_TURN_BYTES / self.variant.note_bytes);
+        let work = self.work_for(side, messages)?;
+        if side == Side::ByHand {
+            return ledger::run_loop(self.loop_pool, work, self.server).await;
+        }
+        let stopwatch = Stopwatch::start(self.server)?;
+        self.deliver(work).await?;
+        until(self.finish_condition()).await;
+        stopwatch.stop(messages)
+    }
+
+    /// Measures how long one side takes for a single message.
+    pub(crate) async fn latency(&mut self, side: Side) -> Result<Duration> {
+        let work = self.work_for(side, 1)?;
+        let started = Instant::now();
+        if side == Side::ByHand {
+            let (id, order) = read(&work.messages()[0])?;
+            Db::by_hand(self.loop_pool, id, &order).await?;
+            return Ok(started.elapsed());
+        }
+        self.deliver(work).await?;
+        Ok(framework::instant_when(self.finish_condition()).await? - started)
+    }
+
+    fn work_for(&mut self, side: Side, messages: usize) -> Result<Arc<Work>> {
+        match side {
+            Side::ByHand => self.by_hand += messages,
+            Side::Contender => self.by_inbox += messages,
+        }
+        Work::new(messages, self.variant.note_bytes, self.variant.headers)
+    }
+
+    /// Gives the messages to the inbox, and waits for their acks.
+    async fn deliver(&self, work: Arc<Work>) -> Result<()> {
+        match self.variant.entry {
+            Entry::Source => {
+                self.source.deliver(work).await;
+                Ok(())
+            }
+            Entry::Process => {
+                work.share(Db::WORKERS, |work| process(self.processor.clone(), work))
+                    .await
+            }
+            Entry::Http(_) => {
+                until(|| self.monitor.health().is_ready()).await;
+                work.share(Db::WORKERS, |work| http::send(self.address, work))
+                    .await
+            }
+        }
+    }
+
+    /// Returns a check that no message needs more work. An ack comes before a stored handler runs or the relay sends.
+    fn finish_condition(&self) -> impl Fn() -> bool + Send + use<Db> {
+        let (monitor, has_relay) = (self.monitor.clone(), self.variant.has_relay);
+        let expected = (self.by_inbox * self.variant.consumers) as u64;
+        move || {
+            if has_relay {
+                monitor.relay().is_some_and(|relay| relay.sent >= expected)
+            } else {
+                monitor.total().processed >= expected
+            }
         }
     }
 }
