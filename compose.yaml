@@ -1,7 +1,7 @@
 # The servers for the first tier of tests, for machines where `tests/run` cannot install them:
 #
 #   docker compose up --wait
-#   set -a; . tests/compose.env; set +a
+#   set -a; . tests/servers/compose.env; set +a
 #   cargo nextest run --all-features
 #   docker compose down --volumes
 #
@@ -35,7 +35,7 @@ services:
       dockerfile_inline: |
         FROM debian:12-slim
         RUN apt-get update && apt-get install -y --no-install-recommends pgbouncer
-      context: tests/sqs # The build copies nothing, so any small directory will do.
+      context: tests/servers/sqs # The build copies nothing, so any small directory will do.
     command: /usr/sbin/pgbouncer /etc/inbox/pgbouncer.ini
     user: nobody
     configs:
@@ -118,7 +118,7 @@ services:
 
   sqs:
     build:
-      context: tests/sqs
+      context: tests/servers/sqs
       dockerfile_inline: |
         FROM python:3.11-slim
         COPY requirements.txt .

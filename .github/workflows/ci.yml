@@ -33,7 +33,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # tests/release compares the API with the newest tag.
+          fetch-depth: 0 # tests/checks/release compares the API with the newest tag.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
       - uses: mamba-org/setup-micromamba@v2
@@ -77,7 +77,7 @@ jobs:
       fail-fast: false
       matrix:
         # The first keeps our compiler, whose messages the compile-fail tests compare. The second installs the newest.
-        command: [tests/run, tests/release]
+        command: [tests/run, tests/checks/release]
     steps:
       - uses: actions/checkout@v5
         with:

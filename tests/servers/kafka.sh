@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Apache Kafka. Sourced by tests/services.
 
-KAFKA_POM=$(dirname "$SELF")/kafka/pom.xml
+KAFKA_POM=$(dirname "$SELF")/servers/kafka/pom.xml
 
 kafka_packages() { # only the missing ones; any Java installation works
     command -v java >/dev/null || echo default-jre-headless

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # SQS, as ministack emulates it. Sourced by tests/services.
 
-SQS_REQUIREMENTS=$(dirname "$SELF")/sqs/requirements.txt
+SQS_REQUIREMENTS=$(dirname "$SELF")/servers/sqs/requirements.txt
 
 sqs_packages() { python3 -m pip --version >/dev/null 2>&1 || echo python3-pip; }
 sqs_folder() { cached sqs "$SQS_REQUIREMENTS"; }

@@ -38,7 +38,7 @@ postgres2_env() { echo "POSTGRES2_URL=postgres://inbox:inbox@127.0.0.1:$(port po
 link_installed() { command -v python3 >/dev/null; }
 link_ports() { echo wal; }
 link_start() {
-    launch link main python3 -S "$(dirname "$SELF")/replication/link.py" \
+    launch link main python3 -S "$(dirname "$SELF")/servers/replication/link.py" \
         "$(port link wal)" "$(port "$(primary)" sql)" "$(cat delay 2>/dev/null || echo 0)"
 }
 link_ready() { listening "$(port link wal)"; }

@@ -42,7 +42,7 @@ fn the_readme_quotes_a_real_error_and_a_real_test() {
     for (fence, original) in [
         (
             "```text\n",
-            include_str!("../../../tests/ui/body/commit_in_handler.stderr"),
+            include_str!("../../../tests/macro/ui/body/commit_in_handler.stderr"),
         ),
         ("```rust,ignore\n", include_str!("../src/tests.rs")),
     ] {

@@ -143,7 +143,8 @@ impl From<&Self> for Place {
     }
 }
 
-// The attribute has its own parser, because it cannot import this crate. `tests/ui/pass/places.rs` compares the two.
+// The attribute has its own parser, because it cannot import this crate. `tests/macro/ui/pass/places.rs` compares
+// the two.
 fn parse(text: &str) -> Option<Place> {
     if let Some(inner) = text.strip_prefix('(').and_then(|it| it.strip_suffix(')')) {
         let mut depth = 0_usize;

@@ -118,7 +118,7 @@ fn a_wrong_batch_option_keeps_the_types_checked() {
     assert_ne!(of_types("colour = 8"), right);
 }
 
-/// The handler that `tests/expansion` measures: source and lines are taken from this snapshot.
+/// The handler that `tests/macro/expansion` measures: source and lines are taken from this snapshot.
 #[test]
 fn the_measured_handler() {
     let source = r#"

@@ -43,7 +43,7 @@ mod tests {
         ignore = "tests that need a server or the pinned compiler were not built; run `tests/run` for those"
     )]
     fn every_server_is_reachable() {
-        let variables = include_str!("../../compose.env").lines();
+        let variables = include_str!("../../servers/compose.env").lines();
         for (name, _) in variables.filter_map(|line| line.split_once('=')) {
             let url = environment(name);
             let address = url.split(['/', '@']).rfind(|part| part.contains(':'));

@@ -1,4 +1,4 @@
-//! Webhooks signed by the senders' own libraries (`tests/senders`). Each is sent twice.
+//! Webhooks signed by the senders' own libraries (`tests/guarantees/senders`). Each is sent twice.
 
 use std::future::pending;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use tokio::process::Command;
 /// Standard Webhooks decodes this secret. The other schemes use it verbatim.
 const SECRET: &str = "whsec_b25seSBmb3IgdGhlIHRlc3RzIG9mIHNlbmRlcnM/Pz8=";
 
-const INSTALL: &str = "`tests/run --all` installs node and the libraries of tests/senders";
+const INSTALL: &str =
+    "`tests/run --all` installs node and the libraries of tests/guarantees/senders";
 
 /// Id, type and body.
 type Hook = (String, String, String);
@@ -36,7 +37,7 @@ async fn archive(
 }
 
 async fn send(sender: &str, url: &str) -> Vec<Hook> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../senders/send.mjs");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/senders/send.mjs");
     let node = Command::new("node")
         .args([script, sender, url, SECRET])
         .output();

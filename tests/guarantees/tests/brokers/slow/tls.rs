@@ -1,4 +1,4 @@
-//! Each broker over TLS, with the certificates of `tests/certificates`.
+//! Each broker over TLS, with the certificates of `tests/servers/certificates`.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;

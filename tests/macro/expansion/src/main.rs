@@ -134,5 +134,5 @@ fn check(workspace: &Workspace, member: &Crate, start: Start) -> Result<Taken> {
 }
 
 fn root() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.."))
 }

@@ -96,7 +96,7 @@ fn a_module_imports_only_from_the_layers_below_it() {
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
 }
 
 fn imports_of(folder: &str) -> Imports {
@@ -144,7 +144,7 @@ fn visit<'i>(
 
 #[test]
 fn the_one_page_summary_stays_one_page() {
-    let words = include_str!("../../inbox-runtime/llms.txt")
+    let words = include_str!("../../../inbox-runtime/llms.txt")
         .split_whitespace()
         .count();
     assert!(

@@ -25,7 +25,7 @@ pub struct Rates {
 /// one.
 pub(crate) fn write(folder: &Path) -> io::Result<PathBuf> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../..")
+        .join("../../..")
         .canonicalize()?;
     let root = folder.join("shop");
     fs::create_dir_all(root.join("src"))?;

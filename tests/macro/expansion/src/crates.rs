@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::Result;
 
 /// The source and expansion of the handler, from the macro's snapshot tests.
-const SNAPSHOT: &str = include_str!("../../../inbox-macros/src/tests/snapshots/measured.rs");
+const SNAPSHOT: &str = include_str!("../../../../inbox-macros/src/tests/snapshots/measured.rs");
 
 const TYPES: &str = "\
 use inbox_core::{State, Tx};
