@@ -7,11 +7,11 @@ use std::path::PathBuf;
 pub(crate) const HELP: &str = "\
 Sends orders through an unreliable in-memory broker to a SQLite file, and books each order exactly once.
 
-usage: quickstart [OPTIONS] [FILE]
+usage: demo [OPTIONS] [FILE]
 
   FILE                one JSON object per line: {\"id\": string, \"account\": string, \"amount_cents\": integer};
                       `-` reads standard input (default: the sample orders)
-  --database FILE     the SQLite file, created if missing (default: quickstart.db)
+  --database FILE     the SQLite file, created if missing (default: demo.db)
   --crash-after N     abort the process between the COMMIT and the ack of the Nth booked order
   --dashboard         keep running afterward, with live traffic, a dashboard and an incident to solve
   --verbose           show every delivery, warning and invalid line
@@ -37,7 +37,7 @@ impl Options {
     pub(crate) fn parse(args: impl Iterator<Item = OsString>) -> Result<Command, String> {
         let mut options = Self {
             input: None,
-            database: PathBuf::from("quickstart.db"),
+            database: PathBuf::from("demo.db"),
             crash_after: None,
             dashboard: false,
             verbose: false,

@@ -1,12 +1,12 @@
 //! Sends orders through an unreliable in-memory broker to a SQLite file, and books each order exactly once.
 //!
 //! ```text
-//! cargo run --example quickstart                          use the sample orders
-//! cargo run --example quickstart -- --verbose             show every delivery
-//! cargo run --example quickstart -- orders.ndjson         use your own orders, one JSON object per line
-//! cargo run --example quickstart -- -                     read orders from standard input
-//! cargo run --example quickstart -- --crash-after 4       crash between the COMMIT and the ack of the 4th order
-//! cargo run --example quickstart -- --dashboard           then keep running, with a dashboard and an incident to solve
+//! cargo run --example demo                          use the sample orders
+//! cargo run --example demo -- --verbose             show every delivery
+//! cargo run --example demo -- orders.ndjson         use your own orders, one JSON object per line
+//! cargo run --example demo -- -                     read orders from standard input
+//! cargo run --example demo -- --crash-after 4       crash between the COMMIT and the ack of the 4th order
+//! cargo run --example demo -- --dashboard           then keep running, with a dashboard and an incident to solve
 //! ```
 //!
 //! If you run it again, even after a crash, the orders that were already booked are skipped as duplicates.
@@ -84,7 +84,7 @@ fn main() -> ExitCode {
         }
         Err(problem) => {
             return stopped(&format!(
-                "{problem}\n  help: cargo run --example quickstart -- --help"
+                "{problem}\n  help: cargo run --example demo -- --help"
             ));
         }
     };
