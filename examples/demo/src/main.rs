@@ -11,8 +11,8 @@
 //!
 //! If you run it again, even after a crash, the orders that were already booked are skipped as duplicates.
 //!
-//! This file has the parts that a real service needs: the message, the handler and the builder. `feed.rs` injects the
-//! faults, `orders.rs` reads the input, and `screen.rs` prints the output. `--dashboard` runs `shop.rs`.
+//! This file has the message, the handler and the builder. `feed.rs` injects the faults, `orders.rs` reads the input,
+//! and `screen.rs` prints the output. `--dashboard` runs `shop.rs`. For a program to copy, see `examples/quickstart`.
 
 mod dashboard;
 mod feed;
