@@ -30,14 +30,49 @@ const SEVERAL: &[(&str, usize)] = &[
 
 const FOLDERS: [&str; 5] = ["attr", "signature", "types", "body", "register"];
 
-/// The expected output is that of the toolchain in `rust-toolchain.toml`.
+/// The cases that plain `cargo test` runs. The macro itself emits these errors, so their text is the same on any
+/// compiler.
+const ON_ANY_TOOLCHAIN: [&str; 10] = [
+    "attr/empty_consumer",
+    "attr/id_delivery_tag",
+    "attr/timeout_without_unit",
+    "attr/unknown_option_typo",
+    "signature/generic_type",
+    "signature/missing_transaction",
+    "signature/no_return_type",
+    "signature/not_async",
+    "signature/pool_by_reference",
+    "signature/transaction_by_value",
+];
+
+/// With the feature `pinned-toolchain`, this runs every case, and needs the compiler in `rust-toolchain.toml`.
 ///
 /// All cases are `compile_fail` and form one set, so that trybuild checks them in a single run of cargo.
 #[test]
 fn each_mistake_gets_its_expected_diagnostic() {
     let cases = trybuild::TestCases::new();
-    for folder in FOLDERS {
-        cases.compile_fail(format!("{folder}/*.rs"));
+    if cfg!(feature = "pinned-toolchain") {
+        for folder in FOLDERS {
+            cases.compile_fail(format!("{folder}/*.rs"));
+        }
+    } else {
+        for name in ON_ANY_TOOLCHAIN {
+            cases.compile_fail(format!("{name}.rs"));
+        }
+    }
+}
+
+/// `tests/run` enables `pinned-toolchain`, so it would not otherwise notice that a listed case was renamed, or has
+/// gained a note that the next compiler may reword.
+#[test]
+fn the_cases_for_any_toolchain_have_no_text_from_the_compiler() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    for name in ON_ANY_TOOLCHAIN {
+        let expected = fs::read_to_string(root.join(name).with_extension("stderr")).expect(name);
+        // The macro's own `help:` is an indented line of its message.
+        for marker in ["error[E", "note:", "= help:", "\nhelp:"] {
+            assert!(!expected.contains(marker), "{name} contains {marker:?}");
+        }
     }
 }
 
