@@ -97,6 +97,10 @@ fn one_mistake_is_one_error() {
             );
             let warns = answer.lines().any(|line| line.starts_with("warning"));
             assert!(!warns, "{name} has a warning in addition to its error");
+            assert!(
+                !answer.contains("$RUST"),
+                "{name} points into the standard library, which rustc quotes only if `rust-src` is installed"
+            );
         }
     }
 }
