@@ -258,8 +258,8 @@ on_each_database_tiered!(
             found(url, "loud-1 --tenant acme").await,
             [
                 "acme/cards/processed",
-                "acme/cards/step_completed/charge/erased",
                 "acme/cards/retained/erased",
+                "acme/cards/step_completed/charge/erased",
                 "acme/sent/receipts/erased",
             ]
         );
