@@ -22,7 +22,8 @@ SELECT id, consumer, source, headers, payload, type, key, caused_by, to_timestam
     timestamptz 'epoch' + due * interval '1 microsecond',
     GREATEST(statement_timestamp(), timestamptz 'epoch' + due * interval '1 microsecond')
 FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)
-    AS new (id, consumer, source, headers, payload, type, key, caused_by, due, created);
+    AS new (id, consumer, source, headers, payload, type, key, caused_by, due, created)
+RETURNING id;
 
 -- name: lease_settings
 -- Runs before `advance` and `lease`, in their transaction. The statistics of a queue are always stale, so a plan must

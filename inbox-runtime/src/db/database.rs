@@ -27,7 +27,7 @@ use super::tables::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingCl
 use super::tables::partitions::{Coverage, Partition};
 use super::tables::steps::{StepState, StepWrite};
 use super::tables::stored::{
-    FirstRow, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows,
+    FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows,
 };
 use super::values::obstacle::Obstacle;
 use super::worker::commit::{CommitOutcome, CommitRequest};
@@ -376,11 +376,11 @@ pub(crate) trait Storing: Sessions {
         ready(Ok(Vec::new()))
     }
 
-    /// Inserts messages in order, and returns the number of rows inserted.
+    /// Inserts messages in order.
     fn insert(
         rows: &mut StoredRows<'_, Self>,
         new: &[NewMessage<'_>],
-    ) -> impl Future<Output = sqlx::Result<u64>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Inserted>> + Send;
 
     /// Advances ordering keys and leases the messages that have been due longest, in its own transaction.
     fn lease(

@@ -21,7 +21,7 @@ use crate::db::tables::claim::{ClaimKey, ExistingClaim};
 use crate::db::tables::stored::lease::Nonce;
 use crate::db::tables::stored::order::order_lock;
 use crate::db::tables::stored::{
-    FirstRow, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
+    FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
 };
 
 impl Storing for Postgres {
@@ -55,11 +55,14 @@ impl Storing for Postgres {
         Ok(existing)
     }
 
-    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
+    async fn insert(
+        rows: &mut StoredRows<'_, Self>,
+        new: &[NewMessage<'_>],
+    ) -> sqlx::Result<Inserted> {
         fn column<'a, T>(new: &[NewMessage<'a>], value: impl Fn(&NewMessage<'a>) -> T) -> Vec<T> {
             new.iter().map(value).collect()
         }
-        let insert = sqlx::query(AssertSqlSafe(rows.statements.sql.store.text()))
+        let insert = sqlx::query_scalar(AssertSqlSafe(rows.statements.sql.store.text()))
             .bind(column(new, |one| one.message.key.message_id.encoded()))
             .bind(column(new, |one| one.message.key.consumer))
             .bind(column(new, |one| one.message.source))
@@ -72,7 +75,11 @@ impl Storing for Postgres {
             .bind(column(new, |one| {
                 i64::try_from(microseconds(one.message.key.created_at?)).ok()
             }));
-        Ok(insert.execute(&mut *rows.conn).await?.rows_affected())
+        let ids: Vec<i64> = insert.fetch_all(&mut *rows.conn).await?;
+        Ok(Inserted {
+            count: ids.len() as u64,
+            last_id: ids.into_iter().max(),
+        })
     }
 
     async fn lease(

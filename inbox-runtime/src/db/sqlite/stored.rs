@@ -9,11 +9,20 @@ use crate::db::database::{Backend, Storing};
 use crate::db::driver::query::Query;
 use crate::db::tables::stored::order::select_head;
 use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
-use crate::db::tables::stored::{FirstRow, LeaseTerms, LeasedMessage, NewMessage, StoredRows};
+use crate::db::tables::stored::{
+    FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, StoredRows,
+};
 
 impl Storing for Sqlite {
-    async fn insert(rows: &mut StoredRows<'_, Self>, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
-        insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
+    async fn insert(
+        rows: &mut StoredRows<'_, Self>,
+        new: &[NewMessage<'_>],
+    ) -> sqlx::Result<Inserted> {
+        let count = insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await?;
+        Ok(Inserted {
+            count,
+            last_id: None,
+        })
     }
 
     async fn lease(

@@ -103,28 +103,32 @@ async fn a_replay_that_is_older_than_a_done_message_runs_before_the_rest_of_its_
 /// After a move by logical replication, the sequence starts again, and the purge has freed the low ids.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_is_not_stored_before_the_done_messages_of_its_key() {
-    let fleet = Fleet::<Postgres>::new().await;
-    let set_sequence = async |id: u32| {
-        let sql = format!("SELECT setval('inbox_messages_id_seq', {id})");
-        fleet.sandbox.run(&sql).await;
-    };
-    set_sequence(100_000).await;
-    let running = fleet.inbox(ORDERED).start().await;
-    fleet.publish(&["a-1"]);
-    fleet.until_rows(1, "done_at IS NOT NULL").await;
+    for earlier in [&["a-1"][..], &["a-1", "a-running"]] {
+        let fleet = Fleet::<Postgres>::new().await;
+        let set_sequence = async |id: u32| {
+            let sql = format!("SELECT setval('inbox_messages_id_seq', {id})");
+            fleet.sandbox.run(&sql).await;
+        };
+        set_sequence(100_000).await;
+        let running = fleet.inbox(ORDERED).start().await;
+        let hold = fleet.clerk.hold(|run| run.id == "a-running");
+        fleet.deliver(earlier).await;
+        fleet.until_rows(1, "done_at IS NOT NULL").await;
 
-    set_sequence(1).await;
-    fleet.publish(&["a-2"]);
-    eventually("an alert names the cause", || async {
-        running
-            .monitor()
-            .health()
-            .alerts
-            .text()
-            .contains("sequence is behind")
-    })
-    .await;
-    set_sequence(200_000).await;
-    fleet.expect_in_order(&["a-1", "a-2"]).await;
-    running.stop().await;
+        set_sequence(1).await;
+        fleet.publish(&["a-2"]);
+        eventually("an alert names the cause", || async {
+            running
+                .monitor()
+                .health()
+                .alerts
+                .text()
+                .contains("sequence is behind")
+        })
+        .await;
+        set_sequence(200_000).await;
+        drop(hold);
+        fleet.expect_in_order(&[earlier, &["a-2"]].concat()).await;
+        running.stop().await;
+    }
 }

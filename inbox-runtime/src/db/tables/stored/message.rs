@@ -43,3 +43,11 @@ impl StoredKey {
         &self.0
     }
 }
+
+/// The result of inserting new messages.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Inserted {
+    pub(in crate::db) count: u64,
+    /// The highest new id. Only PostgreSQL reports it, because only its ids can be below those of existing rows.
+    pub(in crate::db) last_id: Option<i64>,
+}

@@ -19,7 +19,7 @@ mod unidentified;
 
 pub(crate) use kind::RowKind;
 pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage, REAPER_BATCH_SIZE};
-pub(crate) use message::{NewMessage, StoredKey};
+pub(crate) use message::{Inserted, NewMessage, StoredKey};
 pub(crate) use notify::Notification;
 pub(crate) use oldest::OldestRows;
 pub(crate) use order::FirstRow;

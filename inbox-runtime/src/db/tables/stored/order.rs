@@ -44,7 +44,7 @@ pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> Stri
 /// The head of an ordering key, or its oldest waiting row if it has no head.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FirstRow {
-    id: i64,
+    pub(super) id: i64,
     status: Option<MessageStatus>,
 }
 

@@ -13,7 +13,7 @@ use crate::db::tables::claim::{BY_KEY, ClaimKey, ExistingClaim, watermark};
 use crate::db::tables::position::Position;
 use crate::db::values::status::MessageStatus::{self, Dead, Done};
 
-const ID_TOO_LOW: &str = "the table's sequence is behind, so a message would precede processed ones of its ordering \
+const ID_TOO_LOW: &str = "the table's sequence is behind, so a message would precede earlier ones of its ordering \
     key; `inbox check` prints the remedy";
 
 /// The result of storing a message.
@@ -53,12 +53,13 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .zip(&known)
             .filter(|(_, known)| **known == StoreOutcome::Stored);
         let new: Vec<_> = new.map(|(received, _)| *received).collect();
-        if !new.is_empty()
-            && Db::insert(self, &new)
-                .await
-                .map_err(Db::explain_sequence_error)?
-                != new.len() as u64
-        {
+        if new.is_empty() {
+            return Ok(known);
+        }
+        let inserted = Db::insert(self, &new)
+            .await
+            .map_err(Db::explain_sequence_error)?;
+        if inserted.count != new.len() as u64 {
             return Err(sqlx::Error::Protocol(
                 "a message was not stored; check the table for a trigger".to_owned(),
             ));
@@ -67,8 +68,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let keys = BTreeSet::from_iter(keys.map(StoredKey::as_str));
         if !keys.is_empty() {
             let first = Db::first_rows(self, consumer, &keys).await?;
-            // A row that cannot be found now would never run.
-            if first.len() < keys.len() {
+            // The search skips a row whose id is below that of a done one, so such a row would never run. It then
+            // finds nothing for that key, or an earlier message with a higher id.
+            let is_too_low = |id| first.iter().any(|row| row.id > id);
+            if first.len() < keys.len() || inserted.last_id.is_some_and(is_too_low) {
                 return Err(inbox_table_error(ID_TOO_LOW.to_owned(), None));
             }
             self.advance(&first, reached).await?;
