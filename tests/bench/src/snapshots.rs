@@ -28,6 +28,7 @@ fewer messages, so compare that column too. The database is on loopback, and Riv
 
 The figures are medians of the last tenth of a run's turns. The ratios compare them with the median of the same code's
 run of 15 turns without a snapshot. PostgreSQL's tables are analyzed whenever they have doubled, and never vacuumed.
+River therefore slows down without a snapshot too, so its row does not isolate the cost of the snapshot.
 
 ![Messages per second over time, with and without an old snapshot](snapshot.svg)";
 
