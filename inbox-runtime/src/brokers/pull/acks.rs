@@ -1,6 +1,6 @@
 //! Counts the acks that the broker has yet to confirm.
 //!
-//! No worker waits for a confirmation. With the broker 20 ms away, four workers would finish only 200 messages a second.
+//! No worker waits for a confirmation. From 20 ms away, four workers would finish only 200 messages a second.
 //! Losing an ack is harmless, because the message is delivered again and its claim decides.
 
 use std::num::NonZeroUsize;

@@ -126,7 +126,7 @@ impl Storing for Postgres {
         keys: &BTreeSet<&str>,
     ) -> sqlx::Result<Vec<FirstRow>> {
         let consumer = text(consumer).to_string();
-        // The subquery hides the number of keys, because a few hundred would make the server compile the plan with its JIT.
+        // The subquery hides the number of keys, because a few hundred would trigger the server's JIT.
         let select = format!(
             "SELECT id, status FROM unnest((SELECT {keys}::text[])) AS asked (key), LATERAL ({first}) AS first",
             keys = texts(keys.iter().copied().map(Some)),
