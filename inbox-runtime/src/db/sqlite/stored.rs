@@ -18,11 +18,7 @@ impl Storing for Sqlite {
         rows: &mut StoredRows<'_, Self>,
         new: &[NewMessage<'_>],
     ) -> sqlx::Result<Inserted> {
-        let count = insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await?;
-        Ok(Inserted {
-            count,
-            last_id: None,
-        })
+        insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
     }
 
     async fn lease(

@@ -3,7 +3,7 @@
 use std::slice;
 
 use super::lease::{LeaseTerms, LeasedMessage, Nonce};
-use super::message::{NewMessage, StoredKey};
+use super::message::{Inserted, NewMessage, StoredKey};
 use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
 use crate::db::database::{Backend, Storing};
@@ -17,7 +17,7 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
     conn: &mut Db::Connection,
     sql: &RowwiseSql,
     new: &[NewMessage<'_>],
-) -> sqlx::Result<u64> {
+) -> sqlx::Result<Inserted> {
     let rows = list(new.iter().enumerate(), |(n, received)| {
         values::<Db>(sql, n, received)
     });
@@ -38,7 +38,10 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
             .id(received.ordering_key.map(StoredKey::as_str))
             .id(message.content.caused_by);
     }
-    insert.uncached().execute(conn).await
+    Ok(Inserted {
+        count: insert.uncached().execute(conn).await?,
+        last_id: None,
+    })
 }
 
 /// Returns the VALUES entry for row `n`.
