@@ -62,10 +62,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// the oldest entry, so nothing is skipped. If that entry is older than the inbox's retention, the source
 /// [stays closed](crate::guide::retention#where-a-source-starts) until you create the group with `XGROUP CREATE`.
 ///
-/// # Trimming
+/// # Acks
 ///
 /// Workers do not wait for the response to `XACK`, but a shutdown does. Up to `prefetch` acks can be unconfirmed. An
 /// ack that fails is logged, and causes a duplicate.
+///
+/// # Trimming
 ///
 /// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
 /// [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window). The inbox raises an alert if unread or
