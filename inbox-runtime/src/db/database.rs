@@ -124,7 +124,7 @@ pub(crate) trait Storage:
         options: &InspectOptions,
     ) -> impl Future<Output = sqlx::Result<Inspection<Self>>> + Send;
 
-    /// Reports each sequence that is behind its table, on databases where that can happen.
+    /// Reports each sequence that is behind its table or out of order, on databases where that can happen.
     fn check_sequences(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,

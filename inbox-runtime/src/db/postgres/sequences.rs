@@ -1,4 +1,6 @@
-//! Finds sequences that are behind their tables. Logical replication copies rows, but not sequences.
+//! Finds sequences that would not give a new row the highest id.
+//!
+//! A sequence is behind after logical replication, which copies only rows. With a cache, each session has a range.
 
 use inbox_core::__internal::Backend as _;
 use inbox_core::schema::TableKind;
@@ -23,6 +25,13 @@ pub(super) async fn check(
             row.text("column_name")?,
             row.text("sequence_name")?,
         );
+        let cache = row.integer::<i64>("seqcache")?;
+        if cache > 1 && row.flag("gives_order")? {
+            findings.push(Finding::problem(format!(
+                "the sequence {sequence} caches {cache} values for each session, so a message could overtake earlier \
+                 ones of its ordering key; run `ALTER SEQUENCE {sequence} CACHE 1`"
+            )));
+        }
         let (column, step) = (Postgres::quoted(&name), row.integer::<i64>("seqincrement")?);
         let next = if row.flag("is_readable")? {
             format!("SELECT last_value + is_called::int * {step} FROM {sequence}")
@@ -55,15 +64,19 @@ pub(super) async fn check(
 }
 
 /// Returns a SELECT of the ascending sequences that fill a unique key, including those of columns that the user added.
-/// Each row has the table, the column, the sequence, its step, and whether this role can read it.
+/// Each row has the table, the column, the sequence, its step and cache, whether it orders messages, and whether this
+/// role can read it.
 fn select_sequences(statements: &Statements) -> String {
     let tables = &statements.tables.plain;
     let schema = text(tables.schema_name());
-    let names = list(TableKind::ALL, |&kind| text(tables.name(kind)).to_string());
+    let name = |&kind: &TableKind| text(tables.name(kind)).to_string();
+    let names = list(TableKind::ALL, name);
+    let ordered = list(&[TableKind::Messages, TableKind::Outbox], name);
     format!(
         "SELECT DISTINCT format('%I.%I', nspname, t.relname) AS table_name, attname::text AS column_name, \
              format('%I.%I', nspname, s.relname) AS sequence_name, \
-             seqincrement, has_table_privilege(seqrelid, 'SELECT')::int AS is_readable \
+             seqincrement, seqcache, (t.relname IN ({ordered}) AND attname = 'id')::int AS gives_order, \
+             has_table_privilege(seqrelid, 'SELECT')::int AS is_readable \
          FROM pg_namespace n JOIN pg_class t ON t.relnamespace = n.oid \
              JOIN pg_index ON indrelid = t.oid AND indisunique AND indnkeyatts = 1 \
              JOIN pg_attribute ON attrelid = t.oid AND attnum = indkey[0] \

@@ -132,3 +132,19 @@ async fn a_message_is_not_stored_before_the_done_messages_of_its_key() {
         running.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cached_sequence_is_refused_where_ids_give_the_order() {
+    let fleet = Fleet::<Postgres>::new().await;
+    for table in ["inbox_messages", "inbox_outbox", "inbox_dead_letters"] {
+        let alter = format!("ALTER SEQUENCE {table}_id_seq CACHE 20");
+        fleet.sandbox.run(&alter).await;
+    }
+    let error = fleet.inbox(ORDERED).build().await.unwrap_err().to_string();
+    let remedies = Vec::from_iter(error.split('`').filter(|it| it.starts_with("ALTER")));
+    assert_eq!(remedies.len(), 2, "{error}");
+    for remedy in remedies {
+        fleet.sandbox.run(remedy).await;
+    }
+    fleet.inbox(ORDERED).build().await.unwrap();
+}
