@@ -265,13 +265,25 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
             let keeps_ids = self.check_destination(change).await?;
             let (mut next, mut report) = (Some(0), ReassignReport::default());
             while let Some(after) = next {
+                let late_before = match change.new_consumer() {
+                    Some(to) => {
+                        self.admin
+                            .read_messages(|rows, _| Box::pin(rows.claims_expired_before(to)))
+                            .await?
+                    }
+                    None => None,
+                };
                 let writing = self.admin.write("a waiting message", move |session, _| {
-                    Box::pin(
-                        async move { session.messages().reassign(change, keeps_ids, after).await },
-                    )
+                    Box::pin(async move {
+                        session
+                            .messages()
+                            .reassign(change, keeps_ids, late_before, after)
+                            .await
+                    })
                 });
                 let (batch, last) = writing.await?;
                 report.moved += batch.moved;
+                report.late += batch.late;
                 report.left.extend(batch.left);
                 next = last;
                 tokio::time::sleep(BATCH_PAUSE).await;

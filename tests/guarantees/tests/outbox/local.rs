@@ -684,6 +684,10 @@ mod deploys {
             let old = old().start().await;
             publish(sandbox, "for-old", "Refunded").await;
             sandbox.until_count(0, UNSENT).await;
+            // Its age does not matter, because the new name has no claim that could have expired.
+            let long_ago = Db::in_seconds(-30 * 86_400);
+            let age = format!("UPDATE inbox_messages SET received_at = {long_ago}");
+            sandbox.run(&age).await;
             let new = local(sandbox).register(refunded::handler()).start().await;
             publish(sandbox, "for-both", "Refunded").await;
             sandbox.until_count(0, UNSENT).await;
@@ -699,6 +703,62 @@ mod deploys {
             until_finished(sandbox).await;
             new.stop().await;
             assert_eq!(sorted_ledger(sandbox).await, ["for-both", "for-old"]);
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_rename_that_ends_after_the_retention_repeats_no_message() {
+            // Without a purge, the expired claim could still be deleted while the messages move.
+            for has_purged in [true, false] {
+                let sandbox = &Db::fresh(4).await;
+                let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+                let old = || local(sandbox).register(neighbor::handler());
+                let new = || local(sandbox).register(refunded::handler());
+                old().build().await.unwrap();
+                admin.pause("neighbor").await.unwrap();
+                for (inbox, ids) in [(old(), &["old", "recent"][..]), (new(), &["both"])] {
+                    let running = inbox.start().await;
+                    for id in ids {
+                        publish(sandbox, id, "Refunded").await;
+                    }
+                    sandbox.until_count(0, UNSENT).await;
+                    let of_books = format!("{UNFINISHED} AND consumer_name = 'books'");
+                    sandbox.until_count(0, &of_books).await;
+                    running.stop().await;
+                }
+                let long_ago = Db::in_seconds(-30 * 86_400);
+                for (table, time) in [
+                    ("inbox_processed_messages", "received_at"),
+                    ("inbox_messages", "received_at"),
+                    ("inbox_messages", "delayed_since"),
+                    ("inbox_messages", "stored_at"),
+                    ("inbox_messages", "done_at"),
+                ] {
+                    let age = format!(
+                        "UPDATE {table} SET {time} = {long_ago} WHERE {time} IS NOT NULL AND message_id <> 'recent'"
+                    );
+                    sandbox.run(&age).await;
+                }
+                if has_purged {
+                    admin.purge(&all, drop).await.unwrap();
+                    assert_eq!(sandbox.claims_total().await, 0);
+                }
+
+                let rename = Reassignment::new("neighbor", "booked").to_consumer("books");
+                let report = admin.messages().reassign(&rename).await.unwrap();
+                let running = new().start().await;
+                replay_all(sandbox).await;
+                assert_eq!(sorted_ledger(sandbox).await, ["both", "recent"]);
+                assert_eq!(sandbox.dead_letters().await, ["late"; 2]);
+                assert!(report.to_string().starts_with("3 reassigned; 2 of them"));
+
+                let letters = admin.dead_letters();
+                let late = letters.list(&all).await.unwrap().entries;
+                let first = late.iter().map(|it| it.id).min().unwrap();
+                letters.force_replay(first).await.unwrap();
+                until_finished(sandbox).await;
+                running.stop().await;
+                assert_eq!(sorted_ledger(sandbox).await, ["both", "old", "recent"]);
+            }
         }
 
         #[tokio::test(flavor = "multi_thread")]

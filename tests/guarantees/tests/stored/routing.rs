@@ -418,6 +418,26 @@ on_each_database_tiered!(
         audited.sort();
         assert_eq!(audited, ["eu/a-1", "eu/b-1", "eu/b-2"]);
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unrouted_message_stays_if_it_is_older_than_the_other_consumers_claims() {
+        let fleet = Fleet::<Db>::new().await;
+        fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
+        fleet.replay_all().await;
+        fleet.inbox(AUDIT).build().await.unwrap();
+        let purged = format!(
+            "UPDATE inbox_consumers SET watermark = {}",
+            Db::in_seconds(1)
+        );
+        fleet.sandbox.run(&purged).await;
+
+        let renamed = Reassignment::new("billing", "orders").to_consumer("audit");
+        let messages = fleet.admin().await.messages();
+        let report = messages.reassign(&renamed).await.unwrap();
+        assert_eq!((report.moved, report.left.len()), (0, 1));
+        fleet.run_until_left(fleet.inbox(INLINE), 0).await;
+        fleet.expect(&["a-1"]).await;
+    }
 );
 
 #[tokio::test(flavor = "multi_thread")]
