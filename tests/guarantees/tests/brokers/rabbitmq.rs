@@ -3,7 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use inbox_guarantees::dispatch::{Serve as _, assert_runs, in_one_transaction, is_shared};
+use inbox_guarantees::dispatch::{
+    Serve as _, assert_runs, held_order, in_one_transaction, is_shared,
+};
 use inbox_guarantees::proxy::{AtCommit, Proxied};
 use inbox_guarantees::rabbitmq::{TestQueue, close_connections};
 use inbox_guarantees::recorded::Record;
@@ -434,7 +436,7 @@ async fn shutdown_finishes_running_handlers_and_nacks_the_rest() {
         let all = 20 + workers;
         let ids: Vec<_> = (0..all).map(|n| format!("slow-{n}")).collect();
         for id in &ids {
-            queue.publish(order(id)).await;
+            queue.publish(held_order(id)).await;
         }
         let (inbox, record) = postgres::inbox(&sandbox, &runs, queue.source());
         let inbox = inbox.concurrency(workers).prefetch(all);
