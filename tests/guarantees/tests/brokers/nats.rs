@@ -804,8 +804,8 @@ mod slow_recovery {
         drop(assignment);
 
         let (inbox, _) = inbox(&sandbox, &runs, stream.source());
-        let running = inbox.concurrency(2).prefetch(2).start().await;
-        for n in 0..5 {
+        let running = inbox.concurrency(2).prefetch(4).start().await;
+        for n in 0..9 {
             let headers =
                 format!("NATS/1.0\r\nNats-Msg-Id: m-{n}\r\ntype: OrderPlaced\r\nx y: 1\r\n\r\n");
             stream
@@ -813,7 +813,7 @@ mod slow_recovery {
                 .await;
         }
         sandbox
-            .until_count(5, "ledger WHERE msg_id LIKE 'm-%'")
+            .until_count(9, "ledger WHERE msg_id LIKE 'm-%'")
             .await;
         running.stop().await;
     }
