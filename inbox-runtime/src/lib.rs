@@ -67,7 +67,7 @@
 //!   details of the message.
 //! - [`Batch`] passes many messages to one call of a handler.
 //! - [`Steps`] runs calls to external services and stores their results.
-//! - [`handler`] has options, hooks and responses, and [`middleware`] wraps handlers.
+//! - [`handler`] has options and hooks, and [`middleware`] wraps handlers.
 //!
 //! To run handlers:
 //!
@@ -114,7 +114,7 @@
 //! | `tls` | [TLS](guide::tls) for these four brokers. With `kafka`, it needs the OpenSSL headers and `pkg-config`. |
 //! | `sqs` | [`brokers::sqs`]. Your AWS client provides HTTP and TLS. |
 //! | `cron` | [`brokers::cron`], a source of scheduled messages |
-//! | `webhooks` | [`brokers::webhooks`]: webhooks and idempotent endpoints as axum 0.8 routers |
+//! | `webhooks` | [`brokers::webhooks`]: webhooks as axum 0.8 routers |
 //! | `metrics` | [Metrics](guide::monitoring) through the `metrics` facade |
 //! | `admin` | The [`admin`] module and [`Inbox::admin`], for your own operator tools |
 //! | `testing` | The [`testing`] module and [`brokers::memory`], for testing your handlers |
@@ -185,8 +185,8 @@ pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::adapter::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-        Gap, Peer, Purpose, QueueDepth, Reply, Reservation, Settle, SettleError, SettleToken,
-        Source, SourceError,
+        Gap, Peer, Purpose, QueueDepth, Reservation, Settle, SettleError, SettleToken, Source,
+        SourceError,
     };
 }
 

@@ -10,10 +10,9 @@ use futures_util::FutureExt as _;
 use crate::handler::function::HandlerFuture;
 use crate::handler::incoming::Incoming;
 use crate::handler::outcome::{CallError, DecodeError, ExtractError};
-use crate::message::Response;
 
 /// The result of a handler call, as the runtime receives it.
-pub type Called = Result<Option<Response>, CallError>;
+pub type Called = Result<(), CallError>;
 
 macro_rules! begins {
     ($($name:ident, $batch:ident($($extractor:ident: $Extractor:ident),*);)*) => {$(

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use super::reply::Peer;
+use super::peer::Peer;
 
 /// The properties of a broker that determine how the inbox retries, delays and orders its deliveries.
 #[derive(Debug, Clone, PartialEq, Eq)]

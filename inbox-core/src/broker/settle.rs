@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::reply::Reply;
 use crate::error::BoxError;
 
 /// The half of an [`Assignment`](crate::adapter::Assignment) that acks and nacks its deliveries.
@@ -48,12 +47,13 @@ pub trait Settle: Send + Sync {
         dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>>;
 
-    /// Records the reply for a waiting [`Peer`](crate::adapter::Peer).
+    /// Records why a [sender's](crate::adapter::Peer::Sender) message is invalid, such as a missing id.
     ///
-    /// The inbox settles the delivery afterward. Send the reply together with that ack or nack, never before it. If a
-    /// delivery gets several replies, send any one of them. This method is never called if the peer is a broker.
-    fn reply(&self, token: &SettleToken, reply: Reply) {
-        let _ = (token, reply);
+    /// The inbox nacks the delivery afterward, and stores nothing about it. Send `reason` together with that nack, and
+    /// do not ask the sender to retry. The text does not quote the payload. If a delivery gets several reasons, send any
+    /// one of them. This method is never called if the peer is a broker.
+    fn reject(&self, token: &SettleToken, reason: String) {
+        let _ = (token, reason);
     }
 
     /// Returns `true` if the assignment is known to have ended.
@@ -65,8 +65,8 @@ pub trait Settle: Send + Sync {
 
     /// Returns `true` if this delivery is known to be revoked, even if its assignment is still active.
     ///
-    /// For example, its partition moved to another member of the group, or its [client](crate::adapter::Peer::Client)
-    /// stopped waiting. The inbox calls this before starting a delivery, and neither starts nor settles a revoked one.
+    /// For example, its partition moved to another member of the group. The inbox calls this before starting a
+    /// delivery, and neither starts nor settles a revoked one.
     fn is_revoked(&self, token: &SettleToken) -> bool {
         let _ = token;
         self.is_gone()

@@ -14,12 +14,10 @@ use super::spec::{HandlerSpec, RetryDelays};
 use super::state::Requirements;
 use super::steps::Steps;
 use crate::database::Database;
-use crate::message::Response;
 use crate::tx::Tx;
 
-/// The future of a handler call. It resolves to the handler's response, if it returns one.
-pub type HandlerFuture<'a> =
-    Pin<Box<dyn Future<Output = Result<Option<Response>, CallError>> + Send + 'a>>;
+/// The future of a handler call.
+pub type HandlerFuture<'a> = Pin<Box<dyn Future<Output = Result<(), CallError>> + Send + 'a>>;
 
 /// A message handler that the inbox can call.
 ///

@@ -15,7 +15,6 @@ use super::incoming::Incoming;
 use super::outcome::{CallError, IntoHandlerError};
 use crate::database::Database;
 use crate::error::HandlerError;
-use crate::message::Response;
 use crate::tx::Tx;
 
 const MIXED: &str = "the messages of the batch differ in a value that its middleware needs";
@@ -97,7 +96,7 @@ where
 pub type TxGuard<'a, Db> = Box<dyn DerefMut<Target = Tx<Db>> + Send + 'a>;
 
 /// The result of the function that the middleware wraps.
-type Returned<'a, Db> = Result<(TxGuard<'a, Db>, Option<Response>), CallError>;
+type Returned<'a, Db> = Result<TxGuard<'a, Db>, CallError>;
 
 /// A handler call that has not started yet, with its messages and its transaction. See [`Middleware`] for an example.
 ///
@@ -216,7 +215,7 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
             return next.call(self).await;
         }
         match (self.function)(self.tx).await {
-            Ok((tx, response)) => Ok(Handled { tx, response }),
+            Ok(tx) => Ok(Handled { tx }),
             Err(CallError::Handler(error)) => Err(error),
             // The runtime finds it again in the source chain.
             Err(other) => Err(other.into()),
@@ -249,7 +248,6 @@ impl<Db: Database> fmt::Debug for HandlerCall<'_, Db> {
 #[must_use = "the middleware must return this"]
 pub struct Handled<'a, Db: Database> {
     tx: TxGuard<'a, Db>,
-    response: Option<Response>,
 }
 
 impl<Db: Database> Handled<'_, Db> {
@@ -272,7 +270,7 @@ pub fn with_middleware<'a, Db: Database, Running>(
     is_dead_letter_hook: bool,
     tx: TxGuard<'a, Db>,
     function: impl FnOnce(TxGuard<'a, Db>) -> Running + Send + 'a,
-) -> BoxFuture<'a, Result<Option<Response>, CallError>>
+) -> BoxFuture<'a, Result<(), CallError>>
 where
     Running: Future<Output = Returned<'a, Db>> + Send + 'a,
 {
@@ -284,5 +282,5 @@ where
         is_dead_letter_hook,
         is_mixed: false,
     };
-    Box::pin(async { Ok(call.run().await.map_err(CallError::Handler)?.response) })
+    Box::pin(async { call.run().await.map(drop).map_err(CallError::Handler) })
 }

@@ -1,4 +1,4 @@
-//! The options, hooks and responses of a handler, and the types that borrow its transaction.
+//! The options and hooks of a handler, and the types that borrow its transaction.
 
 pub(crate) mod batch;
 pub(crate) mod decode;
@@ -17,7 +17,6 @@ pub(crate) mod steps;
 pub use crate::database::Database;
 pub use crate::error::ErrorAction;
 pub use crate::interop::SqlxTx;
-pub use crate::message::Response;
 #[cfg(all(
     feature = "sea-orm",
     any(feature = "postgres", feature = "sqlite", feature = "mysql")

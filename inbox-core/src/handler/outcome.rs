@@ -1,8 +1,7 @@
 //! The results and errors of a handler call.
 
-use super::state::Requirements;
 use crate::error::{BoxError, HandlerError};
-use crate::message::{Response, without_values};
+use crate::message::without_values;
 
 /// The error returned when a payload cannot be decoded. The message is dead-lettered.
 ///
@@ -98,12 +97,12 @@ pub trait IntoHandlerError: Into<HandlerError> {}
 #[diagnostic::do_not_recommend]
 impl<E: Into<HandlerError>> IntoHandlerError for E {}
 
-/// The return type of a handler: `Result<(), E>` or `Result<Response, E>`, where `E` converts into [`HandlerError`].
+/// The return type of a handler: `Result<(), E>`, where `E` converts into [`HandlerError`].
 #[diagnostic::on_unimplemented(
     message = "an inbox handler must return `Result<(), E>`, found `{Self}`",
     label = "not a handler result",
     note = "write `-> Result<(), HandlerError>`; `E` can be any type that implements `std::error::Error + Send + Sync + 'static`",
-    note = "store a value through `tx` and return `Ok(())`; only the handler of an idempotent endpoint returns a value, as `Result<Response, E>`"
+    note = "store a value through `tx` and return `Ok(())`"
 )]
 pub trait HandlerOutcome {
     /// Converts the handler's return value into the result that the inbox expects.
@@ -111,30 +110,13 @@ pub trait HandlerOutcome {
     /// # Errors
     ///
     /// Returns [`CallError::Handler`] if the handler returned an error.
-    fn into_outcome(self) -> Result<Option<Response>, CallError>;
-
-    /// Declares the requirements of this return type, so that `build()` can check them.
-    fn requirements(_requirements: &mut Requirements) {}
+    fn into_outcome(self) -> Result<(), CallError>;
 }
 
 impl<E: IntoHandlerError> HandlerOutcome for Result<(), E> {
-    fn into_outcome(self) -> Result<Option<Response>, CallError> {
-        self.map(|()| None).map_err(failed)
+    fn into_outcome(self) -> Result<(), CallError> {
+        self.map_err(|error| CallError::Handler(error.into()))
     }
-}
-
-impl<E: IntoHandlerError> HandlerOutcome for Result<Response, E> {
-    fn into_outcome(self) -> Result<Option<Response>, CallError> {
-        self.map(Some).map_err(failed)
-    }
-
-    fn requirements(requirements: &mut Requirements) {
-        requirements.client();
-    }
-}
-
-fn failed(error: impl Into<HandlerError>) -> CallError {
-    CallError::Handler(error.into())
 }
 
 #[cfg(test)]

@@ -4,11 +4,10 @@ use std::any::{Any, TypeId, type_name};
 use std::collections::HashMap;
 use std::fmt;
 
-/// The requirements that a handler's parameters and return type place on the builder. `build()` checks them.
+/// The requirements that a handler's parameters place on the builder. `build()` checks them.
 #[derive(Debug, Default)]
 pub struct Requirements {
     state: Vec<StateRequirement>,
-    needs_client: bool,
     needs_tenant: bool,
 }
 
@@ -34,19 +33,6 @@ impl Requirements {
             id: TypeId::of::<T>(),
             name: type_name::<T>(),
         });
-    }
-
-    /// Requires the peer of the handler's sources to be a [client](crate::adapter::Peer::Client), which waits for a
-    /// response.
-    pub const fn client(&mut self) {
-        self.needs_client = true;
-    }
-
-    /// Returns `true` if [`client`](Self::client) was called.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn needs_client(&self) -> bool {
-        self.needs_client
     }
 
     /// Requires the handler's messages to have a [tenant](crate::extract::Tenant).

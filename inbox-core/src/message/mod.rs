@@ -17,7 +17,6 @@ mod no_identity;
 mod payload_hash;
 mod place;
 mod pointer;
-mod response;
 mod tenant;
 #[cfg(test)]
 mod tests;
@@ -40,6 +39,5 @@ pub(crate) use json::{read as read_json, without_values};
 pub use payload_hash::PayloadHash;
 pub(crate) use payload_hash::hex;
 pub use place::{Place, broker_side_identifier, broker_side_time};
-pub use response::Response;
 pub use tenant::{InvalidTenant, Tenant};
 pub use unsigned::{restore_unsigned, take_unsigned};

@@ -44,7 +44,6 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
         function: HandlerFn { attrs, name, .. },
         parameters,
         args,
-        output,
         ..
     } = handler;
     // A wrong transaction type fails in each of the uses below. rustc reports it only once if they all start and end at
@@ -66,10 +65,6 @@ fn constructor(handler: &Handler<'_>, root: &Root) -> TokenStream {
         .extractors
         .iter()
         .map(|extractor| in_role(*extractor, roles.extractor, "requirements", root));
-    // Most handlers return `Result<(), E>`, which has no requirements. Skipping the call saves compile time.
-    let of_output = (!types::wraps_unit(output))
-        .then(|| in_role(*output, "HandlerOutcome", "requirements", root));
-    let requirements = requirements.chain(of_output);
     // Create each identifier once. Inside a `macro_rules!`, hygiene would make two copies different variables.
     let (incoming, tx) = (
         Ident::new("__incoming", Span::mixed_site()),

@@ -59,11 +59,6 @@ pub(crate) fn is_steps(ty: &Type) -> bool {
     generic(ty).is_some_and(|(name, _)| name == "Steps")
 }
 
-/// Returns `true` if the first type argument is `()`, as in `Result<(), E>`.
-pub(crate) fn wraps_unit(ty: &Type) -> bool {
-    matches!(generic(ty), Some((_, GenericArgument::Type(Type::Tuple(tuple)))) if tuple.elems.is_empty())
-}
-
 /// Returns the element type of `Vec<M>`, `[M; 8]` or `&[M]`.
 pub(crate) fn listed(ty: &Type) -> Option<&Type> {
     match peel(ty) {

@@ -3,7 +3,6 @@
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
 -- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
--- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 -- `rerun` names the last rerun that took effect. A rerun is an operator's request to run a processed message again.
 CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     message_id     VARBINARY(255) NOT NULL CHECK (message_id <> ''),
@@ -13,7 +12,6 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
     correlation_id TEXT,
     payload_hash   VARBINARY(8),
     claim_nonce    BIGINT UNSIGNED,
-    response       LONGBLOB,
     rerun          TEXT,
     PRIMARY KEY (message_id, consumer_name),
     KEY inbox_processed_messages_received_at (consumer_name, received_at)

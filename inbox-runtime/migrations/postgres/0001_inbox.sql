@@ -1,7 +1,6 @@
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
 -- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
--- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 -- `rerun` names the last rerun that took effect. A rerun is an operator's request to run a processed message again.
 -- The columns of fixed size come first, so that rows need no padding.
 -- There are no CHECK constraints, because the server would compile them for every claim.
@@ -13,7 +12,6 @@ CREATE TABLE inbox_processed_messages (
     message_type   text,
     correlation_id text,
     payload_hash   bytea,
-    response       bytea,
     rerun          text,
     PRIMARY KEY (message_id, consumer_name)
 );
@@ -34,7 +32,6 @@ CREATE TABLE inbox_partitioned_claims (
     message_type   text,
     correlation_id text,
     payload_hash   bytea,
-    response       bytea,
     rerun          text,
     PRIMARY KEY (created_at, message_id, consumer_name)
 ) PARTITION BY RANGE (consumer_name, created_at);

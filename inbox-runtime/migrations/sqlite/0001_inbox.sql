@@ -1,7 +1,6 @@
 -- Claims: one row per (consumer, message) that was processed. The primary key is the deduplication key.
 -- `received_at` is the time of the claim, or the message's creation time if that is later.
 -- `claim_nonce` is a random number that identifies the transaction that wrote the claim.
--- `response` is the saved response to an idempotent request: the status, the headers, an empty line, the body.
 -- `rerun` names the last rerun that took effect. A rerun is an operator's request to run a processed message again.
 CREATE TABLE inbox_processed_messages (
     message_id     TEXT NOT NULL CHECK (message_id <> ''),
@@ -11,7 +10,6 @@ CREATE TABLE inbox_processed_messages (
     correlation_id TEXT,
     payload_hash   BLOB,
     claim_nonce    INTEGER,
-    response       BLOB,
     rerun          TEXT,
     PRIMARY KEY (message_id, consumer_name)
 ) WITHOUT ROWID;

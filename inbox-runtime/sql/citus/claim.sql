@@ -45,15 +45,6 @@ SELECT $1, num_nulls(
     set_config('default_transaction_read_only', 'on', {is_local}){citus_guard},
     CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL THEN {two_phase}() END);
 
--- name: response
-PREPARE {name} (text, text) AS
-UPDATE {processed} SET response = decode(current_setting('inbox.response'), 'hex')
-WHERE tenant = {tenant}($1) AND message_id = $1 AND consumer_name = $2;
-
--- name: partitioned_response
-UPDATE {partitioned} SET response = decode(current_setting('inbox.response'), 'hex')
-WHERE tenant = {tenant}({id}) AND message_id = {id} AND consumer_name = {consumer} AND created_at = {created_at};
-
 -- name: find_copies
 -- Leaves the claims to `find_claims`. The statement that it replaces explains the subqueries.
 SELECT message_id, status, payload FROM {messages}

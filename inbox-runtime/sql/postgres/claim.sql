@@ -199,22 +199,6 @@ FROM unnest({ids}::text[], {times}::bigint[]) AS message (id, created), LATERAL 
 -- Identifies the transaction of a rerun that has locked an existing claim, and restores the pool's lock timeout.
 SELECT pg_current_xact_id(), pg_backend_pid(), set_config('lock_timeout', {lock_timeout}, true), {unless_read_only};
 
--- name: hold_response
--- Keeps the response $1 in a setting of the transaction. The statements that share a round trip with COMMIT cannot have
--- parameters, and their text can end up in the logs of the server and the driver.
-SELECT WHERE set_config('inbox.response', encode($1, 'hex'), true) IS NULL;
-
--- name: response
--- Saves that response with a claim.
-PREPARE {name} (text, text) AS
-UPDATE {processed} SET response = decode(current_setting('inbox.response'), 'hex')
-WHERE message_id = $1 AND consumer_name = $2;
-
--- name: partitioned_response
--- Like `response`, for a claim that may be in a partition.
-UPDATE {partitioned} SET response = decode(current_setting('inbox.response'), 'hex')
-WHERE message_id = {id} AND consumer_name = {consumer} AND created_at = {created_at};
-
 -- name: watermark
 -- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
 -- creation time. If it came first, a purge could raise the watermark and delete a claim in between.

@@ -22,7 +22,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         let filter = &self.resolve_ids(filter).await?;
         self.check_erasable(filter).await?;
         let mut count = 0;
-        for table in Erasable::all::<Db>() {
+        for table in Erasable::ALL {
             count += self
                 .read(|conn, statements| Box::pin(table.count::<Db>(conn, *statements, filter)))
                 .await?;
@@ -32,10 +32,9 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
 
     /// Permanently erases the data of finished messages, and returns the number of rows changed.
     ///
-    /// This removes their payloads, headers, error texts, step results and saved responses, and the payloads and
-    /// headers of the messages that they published, local or not. Claims stay, so a copy is still a duplicate. An
-    /// erased message cannot run again. See [Finding and erasing messages](crate::guide::finding) for the data that
-    /// remains.
+    /// This removes their payloads, headers, error texts and step results, and the payloads and headers of the messages
+    /// that they published, local or not. Claims stay, so a copy is still a duplicate. An erased message cannot run
+    /// again. See [Finding and erasing messages](crate::guide::finding) for the data that remains.
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Ids without a tenant select the messages of every tenant.
     /// It also needs [`all_consumers`](Filter::all_consumers), because no consumer may keep a copy of erased data.
@@ -69,7 +68,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         check_names_consumers(filter)?;
         let work = async {
             let mut erased = 0;
-            for table in Erasable::all::<Db>() {
+            for table in Erasable::ALL {
                 erased += self.erase_from(table, filter).await?;
                 // No replay or rerun can start from here on. One that has already started still needs its step results.
                 if table == Erasable::Messages {

@@ -9,7 +9,7 @@
 //! | `rabbitmq` | `rabbitmq` | RabbitMQ classic and quorum queues (AMQP 0-9-1) |
 //! | `redis` | `redis` | Redis Streams consumer groups on Redis 7 or newer, or Valkey |
 //! | `sqs` | `sqs` | Amazon SQS standard and FIFO queues, including those subscribed to SNS |
-//! | `webhooks` | `webhooks` | webhooks, and idempotent endpoints in your own HTTP API |
+//! | `webhooks` | `webhooks` | webhooks, in your own axum server |
 //!
 //! Each broker type creates sources, and a [`Publisher`] for [producers](crate::guide::producers) and the relay. To
 //! write your own adapter, see [`adapter`](crate::adapter).

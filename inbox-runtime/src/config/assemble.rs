@@ -30,7 +30,7 @@ use crate::settings::{SourceConfig, SubscriptionCounter};
 use crate::sources::{BrokerReceiver, SourceChecks};
 use crate::stored::Poller;
 
-/// The claim timeout when a client or all other workers are waiting.
+/// The claim timeout when all other workers are waiting.
 const SHORT_CLAIM_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The number of reports for which a nacked message stays overdue after it should have failed again.

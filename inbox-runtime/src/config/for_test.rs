@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox_core::__internal::StatementFault;
 use inbox_core::Place;
-use inbox_core::adapter::{Capabilities, Peer, Source};
+use inbox_core::adapter::{Capabilities, Source};
 use inbox_core::schema::Tables;
 
 use super::builder::InboxBuilder;
@@ -76,7 +76,7 @@ fn invent_sources<Db: InboxDatabase>(config: &mut Config<Db>) {
     config.shared_id_spaces.push(unscoped);
 }
 
-/// Each replacement reads ids like the real source. API endpoints stay, because tests call them through their router.
+/// Each replacement reads ids like the real source.
 fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBroker) {
     let specs = Vec::from_iter(config.specs());
     for (name, source) in &mut config.sources {
@@ -87,16 +87,14 @@ fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBr
             }
             None => continue,
         };
-        if real.peer != Peer::Client {
-            // A publisher would have put `Envelope::id` into one of those places.
-            let mut places = source.id_places();
-            if !places.contains(&Place::IdProperty) {
-                places.push(Place::IdProperty);
-            }
-            source.scope = Some(source.scope(name).map(str::to_owned));
-            source.broker = Some(Arc::new(queue(broker, name, &real).with_id_places(places)));
-            source.format.max_hold = None;
+        // A publisher would have put `Envelope::id` into one of those places.
+        let mut places = source.id_places();
+        if !places.contains(&Place::IdProperty) {
+            places.push(Place::IdProperty);
         }
+        source.scope = Some(source.scope(name).map(str::to_owned));
+        source.broker = Some(Arc::new(queue(broker, name, &real).with_id_places(places)));
+        source.format.max_hold = None;
     }
 }
 

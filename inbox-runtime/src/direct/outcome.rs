@@ -65,7 +65,7 @@ pub enum ProcessError {
         /// The name of the handler.
         handler: &'static str,
     },
-    /// The request names a source that does not exist, or that is an idempotent HTTP endpoint.
+    /// The request names a source that does not exist.
     #[error("`process` cannot use the source `{name}`; the sources that it can use are {known}")]
     UnknownSource {
         /// The name in the request.

@@ -71,11 +71,10 @@ impl<Db: InboxDatabase> Processor<Db> {
         routes: &[Route<Db>],
         handlers: Vec<Arc<Registered<Db>>>,
     ) -> Self {
-        let sources = routes.iter().filter(|route| !route.has_clients());
         Self(Arc::new(Shared {
             cx: Arc::clone(&dispatcher.cx),
             dispatcher,
-            sources: sources.cloned().collect(),
+            sources: routes.to_vec(),
             handlers,
             calls: TaskTracker::new(),
             in_flight: InFlight::default(),

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::MessageId;
-use inbox_core::adapter::Reply;
 use inbox_core::outbox::AfterDeadLetter;
 
 use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
@@ -35,8 +34,6 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(super) is_probe: bool,
     /// Set if parking failed. The next pass parks the message instead of running its handler too early.
     pub(super) park_until: Option<Instant>,
-    /// Belongs to [`request`](super::request).
-    pub(super) reply: Option<Box<Reply>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +57,7 @@ impl<Db: InboxDatabase> Job<Db> {
     ) -> Self {
         let row = receipt.row.as_deref();
         let is_rerun = row.is_some_and(|row| row.kind.rerun().is_some());
-        let runs_alone = is_rerun || receipt.is_redelivered || route.has_clients();
+        let runs_alone = is_rerun || receipt.is_redelivered;
         let mut history = History::default();
         history.failing_since = receipt
             .waited()
@@ -94,7 +91,6 @@ impl<Db: InboxDatabase> Job<Db> {
             history,
             is_probe: false,
             park_until: None,
-            reply: None,
         }
     }
 

@@ -9,7 +9,7 @@
 //! A delivery that runs no handler skips the queue. The intake acks it if its type is ignored, and otherwise sends it
 //! to `stored/store.rs`.
 //!
-//! `wait.rs` decides where a retry waits. `request.rs` and `breaker/` each add one feature.
+//! `wait.rs` decides where a retry waits. `breaker/` adds the circuit breaker.
 
 mod backlog;
 mod breaker;
@@ -21,7 +21,6 @@ mod job;
 mod prefetch;
 mod queue;
 mod receipt;
-pub(crate) mod request;
 mod settle;
 mod wait;
 mod worker;

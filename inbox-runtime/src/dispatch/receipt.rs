@@ -79,10 +79,6 @@ impl Receipt {
 
 impl Revocable for Receipt {
     fn is_revoked(&self) -> bool {
-        match self.peer {
-            // A webhook sender that has hung up may never send again, so its message is still worth processing.
-            Peer::Sender => self.settle.is_gone(),
-            _ => self.settle.is_revoked(&self.token),
-        }
+        self.settle.is_revoked(&self.token)
     }
 }

@@ -9,14 +9,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use inbox_core::MessageId;
-use inbox_core::adapter::{Disposition, Settle, SettleToken};
+use inbox_core::adapter::{Disposition, Peer, Settle, SettleToken};
 use smallvec::SmallVec;
 
 use super::dispatcher::Dispatcher;
 use super::job::{Job, Status};
 use super::queue::Taken;
 use super::receipt::Receipt;
-use super::request;
 use super::wait::{Wait, must_park, wait_for};
 use crate::barrier::Records;
 use crate::context::{Context, SessionPurpose};
@@ -183,7 +182,20 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     async fn finish_invalid(&mut self, job: &mut Job<Db>, invalid: &Invalid) -> Outcome {
         let text = job.explain(invalid);
-        request::refuse_invalid(job, invalid, &text)?;
+        if let (Peer::Sender, Invalid::NoId(problem)) = (job.receipt.peer, invalid) {
+            // Nobody may read the sender's response, so the problem is also logged.
+            log_limited!(
+                warn,
+                &job.route.source,
+                source = job.route.source,
+                problem = text.as_str(),
+                "a message was rejected"
+            );
+            job.receipt
+                .settle
+                .reject(&job.receipt.token, problem.to_string());
+            return Err(Retry::REJECTED);
+        }
         job.history.last_error = Some(text.clone());
         let Dispatcher { cx, breakers, .. } = self.dispatcher;
         let delay = match invalid {
@@ -227,8 +239,7 @@ type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Disposition); 1]>;
 
 /// Acks and removes jobs whose outcomes are durable.
 async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
-    let closed = jobs.drain(..).filter_map(|mut job| {
-        request::send_reply(&mut job);
+    let closed = jobs.drain(..).filter_map(|job| {
         let (receipt, disposition) = job.receipt.close(Disposition::Ack)?;
         if disposition == Disposition::Ack {
             let id = job.received.envelope().id.as_deref().unwrap_or_default();
@@ -244,7 +255,6 @@ async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
 pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Duration>) -> usize {
     let count = jobs.len();
     let closed = jobs.into_iter().filter_map(|mut job| {
-        request::send_reply(&mut job);
         if let (Some(error), Some(row)) = (job.history.last_error.take(), job.row()) {
             row.last_error.get_or_init(|| error);
             row.is_wait_requested

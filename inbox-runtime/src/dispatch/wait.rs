@@ -55,8 +55,7 @@ pub(super) fn must_park(
     let fits_memory = delay <= max_in_memory && delay < delivery.time_left(source);
     let fits_elsewhere = fits_memory || fits_source(cause, delay, source, delivery);
     // Once a row's message has a handler and an id, it must wait under them, or it would be routed again.
-    allows_parking(cause, source.peer)
-        && (is_preferred || delivery.is_newly_identified || !fits_elsewhere)
+    allows_parking(cause) && (is_preferred || delivery.is_newly_identified || !fits_elsewhere)
 }
 
 /// Decides where a message that is not parked spends the `delay` before a retry.
@@ -67,7 +66,7 @@ pub(super) fn wait_for(
     delivery: DeliveryFacts,
     max_in_memory: Duration,
 ) -> Wait {
-    if matches!(cause, Cause::Aborted | Cause::Refused) {
+    if matches!(cause, Cause::Aborted | Cause::Rejected) {
         return Wait::Source(None);
     }
     // A request that is sent again has no history, so its first tries stay here to find out whether a fault lasts.
@@ -91,9 +90,9 @@ pub(super) fn in_memory(delay: Duration, source: &Capabilities, delivery: Delive
     }
 }
 
-/// A client's request never runs in the background. The other causes pass quickly, or would make parking fail too.
-fn allows_parking(cause: Cause, peer: Peer) -> bool {
-    peer != Peer::Client && matches!(cause, Cause::Failed { .. } | Cause::Postponed(_))
+/// The other causes pass quickly, or would make parking fail too.
+const fn allows_parking(cause: Cause) -> bool {
+    matches!(cause, Cause::Failed { .. } | Cause::Postponed(_))
 }
 
 /// Returns `true` if a message should be parked even though it could wait elsewhere.
@@ -165,7 +164,7 @@ impl DeliveryFacts {
 
 #[cfg(test)]
 mod tests {
-    use Cause::{Aborted, InProgressElsewhere, Postponed, Refused, UnknownCommit};
+    use Cause::{Aborted, InProgressElsewhere, Postponed, Rejected, UnknownCommit};
     use Fault::{Conflict, Connection, Deploy, Hook, NotReady, Outage, OwnStatement};
 
     use super::*;
@@ -187,7 +186,6 @@ mod tests {
         let counting = &Capabilities::new().max_delay(secs(100));
         let free = &Capabilities::new().max_delay(Duration::MAX).counts_nacks(false);
         let sender = &free.clone().peer(Peer::Sender);
-        let client = &free.clone().peer(Peer::Client);
 
         let first = DeliveryFacts::default();
         let aged = |age| DeliveryFacts { age: secs(age), ..first };
@@ -236,11 +234,8 @@ mod tests {
             (fault(OwnStatement),   2,   sender,    first,      memory(2)),
             (fault(OwnStatement),   3,   sender,    first,      source(3)),
             (fault(OwnStatement),   2,   sender,    persistent, source(2)),
-
-            (retry_after,           100, client,    first,      source(100)),
-            (Postponed(Connection), 1,   client,    persistent, source(1)),
-            (InProgressElsewhere,   1,   client,    first,      source(1)),
-            (Refused,               1,   client,    first,      nacked),
+            (InProgressElsewhere,   1,   sender,    first,      source(1)),
+            (Rejected,              1,   sender,    first,      nacked),
         ];
         for (cause, delay, from, delivery, expected) in table {
             let is_parked = must_park(cause, secs(delay), from, delivery, max_in_memory);

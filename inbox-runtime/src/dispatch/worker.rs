@@ -11,7 +11,6 @@ use super::dispatcher::Dispatcher;
 use super::gather::{JobGroup, Work, gather};
 use super::job::Job;
 use super::queue::Taken;
-use super::request;
 use super::settle::Settler;
 use crate::context::SessionPurpose;
 use crate::db::InboxDatabase;
@@ -66,17 +65,6 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let guard = dispatcher.breakers.guard(&first.job);
         let may_start =
             &|| must_run || !(guard.has_opened() || dispatcher.is_paused(handler.spec.consumer));
-        if first.job.route.has_clients() {
-            let running = Box::pin(request::run(
-                &mut settler.conn,
-                handler,
-                &mut first.job,
-                &first.id,
-                may_start,
-            ));
-            let outcome = running.await;
-            return settler.record(&mut first.job, &first.id, outcome).await;
-        }
         let lookahead = &mut Reservation {
             dispatcher,
             worker: self.number,

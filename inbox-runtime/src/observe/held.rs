@@ -31,7 +31,7 @@ pub(crate) enum Origin {
     Broker,
     /// The database, in which the message has reached this age.
     Row(Duration),
-    /// An HTTP client or the caller of `process`, who may never send it again.
+    /// A webhook's sender or the caller of `process`, who may never send it again.
     Caller,
 }
 

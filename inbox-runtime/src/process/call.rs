@@ -7,14 +7,13 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{CallError, chain};
 use inbox_core::HandlerError;
-use inbox_core::handler::{ErrorAction, Response};
+use inbox_core::handler::ErrorAction;
 
 use super::failure::{Failure, FailureKind};
-use super::message::Options;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 
-pub(super) type Returned = Result<Option<Response>, CallError>;
+pub(super) type Returned = Result<(), CallError>;
 
 /// The reason why user code did not return.
 pub(super) enum Interrupted {
@@ -63,7 +62,6 @@ pub(super) fn interpret<Db: InboxDatabase>(
     ended: Result<Returned, Interrupted>,
     session: &Session<Db>,
     messages: usize,
-    options: &Options<'_>,
 ) -> Result<(), Unhandled> {
     let panicked = |text| {
         Unhandled::Failed(Failure {
@@ -79,10 +77,7 @@ pub(super) fn interpret<Db: InboxDatabase>(
                 "return the first error of a nested `begin`, because sqlx sends ROLLBACK after several",
             ))
         }
-        Ok(Ok(returned)) => {
-            let kept = options.response.map_or(Ok(()), |it| it.keep(returned));
-            return kept.map_err(Unhandled::Failed);
-        }
+        Ok(Ok(())) => return Ok(()),
         Ok(Err(error)) => catch_unwind(AssertUnwindSafe(move || {
             interpret_error(cx, &error, session, messages)
         }))

@@ -36,7 +36,7 @@ pub(super) fn of_outcome(outcome: Outcome) -> Option<&'static str> {
         | Err(Cause::InProgressElsewhere | Cause::Requeue | Cause::Regroup(_))
         | Err(Cause::Postponed(Fault::NotReady)) => None,
         Err(Cause::Failed { .. } | Cause::Postponed(Fault::Deploy)) => Some("handler"),
-        Err(Cause::Refused) => Some("rejected"),
+        Err(Cause::Rejected) => Some("rejected"),
         Err(Cause::Fault(Fault::Conflict)) => Some("conflict"),
         Err(Cause::Aborted) => Some("shutdown"),
         Err(Cause::Fault(_) | Cause::Postponed(_) | Cause::UnknownCommit) => Some("database"),

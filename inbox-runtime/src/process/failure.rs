@@ -153,7 +153,7 @@ impl Failure {
         }
     }
 
-    /// Names the steps that failed or were still running. A rejection keeps its text, because an API client may get it.
+    /// Names the steps that failed or were still running. A rejection keeps the text that its author gave it.
     pub(super) fn in_steps(mut self, steps: &[String]) -> Self {
         let place = match steps {
             _ if self.kind == FailureKind::Rejected => return self,

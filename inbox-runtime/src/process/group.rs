@@ -26,7 +26,7 @@ use crate::observe::FailPoint;
 pub(super) type Outcomes = SmallVec<[Outcome; 1]>;
 
 /// Tells whether the caller still wants a group to run, which may have waited long for its permit and its session.
-pub(crate) type MayStart<'a> = &'a (dyn Fn() -> bool + Sync);
+type MayStart<'a> = &'a (dyn Fn() -> bool + Sync);
 
 pub(crate) struct Group<'a, Db: InboxDatabase> {
     pub(super) handler: &'a Registered<Db>,
@@ -287,8 +287,7 @@ impl<'a> Member<'a> {
 }
 
 impl<'a, Db: InboxDatabase> Group<'a, Db> {
-    /// Groups one or more messages of one tenant with distinct ids. Reruns, redeliveries and messages with options must
-    /// be alone.
+    /// Groups one or more messages of one tenant with distinct ids. Reruns and redeliveries must be alone.
     ///
     /// Without a `permit`, the claim stage acquires one.
     pub(crate) fn new(
@@ -345,11 +344,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         let members = self.members.iter();
         let messages = members.map(|it| (it.key(self.handler), it.message.content, it.message.row));
         let is_from_broker = self.members.iter().all(|it| it.message.is_from_broker);
-        let mut all = claims(cx, self.handler, messages, self.is_fresh && is_from_broker);
-        if let Some(hash) = self.members[0].message.options.payload_hash {
-            all.claims[0].payload_hash = hash;
-        }
-        all
+        claims(cx, self.handler, messages, self.is_fresh && is_from_broker)
     }
 
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].

@@ -8,10 +8,8 @@ use inbox_core::__internal::{HandlerSpec, PayloadHash};
 use inbox_core::MessageId;
 
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
-use super::response::SavedResponse;
 use crate::backoff::{self, PERSISTENT_AFTER};
-use crate::context::Context;
-use crate::db::{ClaimMark, Content, FailureText, InboxDatabase, Lease, RowKind};
+use crate::db::{ClaimMark, Content, FailureText, Lease, RowKind};
 use crate::observe::{Counters, Event, HeldMessage, Setback};
 
 pub(crate) struct Message<'a> {
@@ -38,21 +36,7 @@ pub(crate) struct Message<'a> {
     /// Whether the source flags its redeliveries.
     pub(crate) is_from_broker: bool,
     pub(crate) revocation: Option<&'a dyn Revocable>,
-    pub(crate) options: Options<'a>,
     pub(crate) history: &'a mut History,
-}
-
-/// Changes how the stages treat a message. A message with options must run alone, and must not be claimed ahead.
-#[derive(Default)]
-pub(crate) struct Options<'a> {
-    /// Replaces the hash of the payload.
-    pub(crate) payload_hash: Option<PayloadHash>,
-    /// Whether the claim gives up quickly if a copy holds it.
-    pub(crate) has_short_claim_timeout: bool,
-    /// Whether another payload under a known id is a failure regardless of the settings, and never a duplicate.
-    pub(crate) fails_on_collision: bool,
-    /// Makes the commit save the handler's response.
-    pub(crate) response: Option<&'a SavedResponse>,
 }
 
 /// Lets the caller withdraw a message whose handler has not started.
@@ -83,7 +67,6 @@ impl<'a> Message<'a> {
             earlier_deliveries: 0,
             is_from_broker: false,
             revocation: None,
-            options: Options::default(),
             history,
         }
     }
@@ -94,14 +77,7 @@ impl<'a> Message<'a> {
 
     /// Returns the hash that tells a copy from another message with the same id.
     pub(super) fn payload_hash(&self) -> PayloadHash {
-        self.options
-            .payload_hash
-            .unwrap_or_else(|| PayloadHash::of(&self.content.original.payload))
-    }
-
-    /// Returns `true` if the message is not a duplicate when its id is known with another payload.
-    pub(super) fn fails_on_collision<Db: InboxDatabase>(&self, cx: &Context<Db>) -> bool {
-        self.options.fails_on_collision || cx.dead_letters_collisions_of(self.source)
+        PayloadHash::of(&self.content.original.payload)
     }
 
     /// Returns the consumer that the message was routed to, even if its transform has failed since.
@@ -178,7 +154,7 @@ impl<'a> Message<'a> {
             }
             Err(Cause::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
             Err(Cause::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
-            Err(Cause::Refused) => ("refused", None),
+            Err(Cause::Rejected) => ("rejected", None),
             Err(Cause::Aborted | Cause::Requeue | Cause::Regroup(_)) => return,
         };
         if let Some(event) = event {

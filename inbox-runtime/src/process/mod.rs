@@ -16,7 +16,6 @@ mod outcome;
 mod pipeline;
 mod recover;
 mod report;
-mod response;
 mod sharing;
 mod stages;
 mod steps;
@@ -25,17 +24,15 @@ mod transform;
 
 pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
 pub(crate) use connection::{Connection, Turnstiles};
-pub(crate) use failure::{Blocked, Failure};
-pub(crate) use group::{Group, GroupClaims, Lookahead, MayStart, NoLookahead, claims};
+pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
 pub(crate) use handler::{Registered, listens_to, takes_type};
-pub(crate) use message::{History, LeasedRow, Message, Options, Revocable};
+pub(crate) use message::{History, LeasedRow, Message, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
     Action, BLOCKED, COLLISION, Invalid, LATE, Recorder, Recovery, dead_letter_invalid,
     dead_letter_late, finish_copy, log_dead_letter, park, park_unidentified, route_row,
 };
-pub(crate) use report::{infrastructure, log_collision, not_stored, statement};
-pub(crate) use response::SavedResponse;
+pub(crate) use report::{infrastructure, log_collision, not_stored};
 pub(crate) use sharing::Sharing;
 pub(crate) use transform::TransformError;

@@ -42,8 +42,8 @@ pub(crate) enum Cause {
     InProgressElsewhere,
     /// COMMIT was not confirmed. The next claim shows whether it succeeded.
     UnknownCommit,
-    /// The inbox will not try the message again, unless its source sends it again.
-    Refused,
+    /// The message is invalid, and its sender is told so. Nothing is stored.
+    Rejected,
     /// The shutdown dropped the handler.
     Aborted,
     /// The message did not run, and can run immediately.
@@ -80,7 +80,7 @@ impl Retry {
     pub(crate) const INFRASTRUCTURE: Self = Self::new(Cause::Fault(Fault::OwnStatement));
     pub(crate) const IN_PROGRESS_ELSEWHERE: Self = Self::new(Cause::InProgressElsewhere);
     pub(crate) const UNKNOWN_COMMIT: Self = Self::new(Cause::UnknownCommit);
-    pub(crate) const REFUSED: Self = Self::new(Cause::Refused);
+    pub(crate) const REJECTED: Self = Self::new(Cause::Rejected);
     pub(crate) const ABORTED: Self = Self::new(Cause::Aborted);
 
     pub(crate) const fn new(cause: Cause) -> Self {

@@ -12,7 +12,7 @@ use crate::observe::{AlertKind, Event};
 use crate::wording::{excerpt, number};
 
 /// Runs statements within their time limit. After an error the caller must drop the session, as `?` does.
-pub(crate) async fn statement<T>(
+pub(super) async fn statement<T>(
     what: &'static str,
     statements: impl Future<Output = Result<T, sqlx::Error>> + Send,
 ) -> Result<T, Retry> {

@@ -134,7 +134,7 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
 
     /// Handles a result that was stored for another payload with this id, like any other collision.
     fn on_other_payload(&self) -> Result<(), Abort<Db>> {
-        if self.message.fails_on_collision(self.conn.cx) {
+        if self.conn.cx.dead_letters_collisions_of(self.message.source) {
             return Err(Abort::Collision);
         }
         report_collision(

@@ -17,7 +17,6 @@ use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};
 use super::failure::Failure;
 use super::handler::Registered;
-use super::message::Options;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 
@@ -133,7 +132,6 @@ impl<Db: InboxDatabase> Suspended<Db> {
         cx: &Context<Db>,
         handler: &Registered<Db>,
         message: Incoming<'_>,
-        options: &Options<'_>,
         session: Session<Db>,
     ) -> Result<(Session<Db>, Result<(), Unhandled>), Failure> {
         let (running, reply): (HandlerFuture<'static>, _) = match self.state {
@@ -141,7 +139,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
             // Middleware also runs for a handler that needed no transaction.
             State::Ended(Ok(returned)) => (Box::pin(ready(returned)), None),
             State::Ended(Err(why)) => {
-                let called = interpret(cx, Err(why), &session, 1, options);
+                let called = interpret(cx, Err(why), &session, 1);
                 return Ok((session, called));
             }
             State::Running(_) => return Ok((session, Err(Unhandled::TimedOut))),
@@ -163,8 +161,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
                 if let Some(reply) = reply {
                     let _ = reply.send(lend_tx(borrow()?));
                 }
-                let returned = running.await?;
-                Ok((Box::new(borrow()?) as TxGuard<'_, Db>, returned))
+                running.await?;
+                Ok(Box::new(borrow()?) as TxGuard<'_, Db>)
             })
             .await
         };
@@ -172,7 +170,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
         let session = Arc::into_inner(lent)
             .ok_or_else(|| Failure::bug(KEPT))?
             .into_inner();
-        let called = interpret(cx, ended, &session, 1, options);
+        let called = interpret(cx, ended, &session, 1);
         Ok((session, called))
     }
 }

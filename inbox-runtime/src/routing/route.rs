@@ -7,7 +7,7 @@ use std::sync::{Arc, Once};
 use std::time::{Instant, SystemTime};
 
 use inbox_core::__internal::{HandlerSpec, Mode, check_without_tenant, stored_id};
-use inbox_core::adapter::{Capabilities, Peer};
+use inbox_core::adapter::Capabilities;
 use inbox_core::extract::{InvalidTenant, Tenant};
 use inbox_core::{Envelope, MessageId, Place};
 use tokio::sync::watch;
@@ -88,11 +88,6 @@ impl<Db: InboxDatabase> Route<Db> {
 
     pub(crate) fn handlers(&self) -> impl Iterator<Item = &Arc<Registered<Db>>> {
         self.subscribers.iter().map(|it| &it.handler)
-    }
-
-    /// Returns `true` if the source's deliveries are the requests of API clients.
-    pub(crate) fn has_clients(&self) -> bool {
-        self.capabilities.peer == Peer::Client
     }
 
     /// Returns `true` if a handler in this mode has ordering keys.

@@ -133,10 +133,6 @@ impl<Db: InboxDatabase> Route<Db> {
                 self.unrouted.count_ignored(&self.source, name, is_unknown);
                 return None;
             }
-            Some(name) if self.has_clients() => format!(
-                "no handler takes requests of type {name:?}, only {}",
-                self.types_taken()
-            ),
             Some(name) if self.ignores_unknown_types => format!(
                 "no handler takes messages of type {name:?}, only {}, and `ignore_unknown_types` drops only new \
                  deliveries; add it to the `on` of a handler, or discard this message",

@@ -156,7 +156,7 @@ impl SourceConfig {
     /// **A process without a handler drops that handler's messages,** as during a deploy or after a rollback. So does a
     /// typo in `on`. See [Changing a message's shape](crate::guide::changing_messages).
     ///
-    /// `build()` rejects this for a local source and for an idempotent endpoint. On NATS, where a message without a
+    /// `build()` rejects this for a local source. On NATS, where a message without a
     /// type otherwise has its subject as one, you must also call [`message_type`](Self::message_type).
     ///
     /// # Examples

@@ -14,7 +14,7 @@ use super::depth;
 use super::gap;
 use crate::backoff;
 use crate::db::{InboxDatabase, Received};
-use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt, request};
+use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt};
 use crate::log_limit::log_limited;
 use crate::observe::SourceTracker;
 use crate::routing::Route;
@@ -149,12 +149,6 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             *tries = 0;
             self.tracker.meters.consumed.increment(1);
             self.tracker.received.fetch_add(1, Relaxed);
-            // Checked here, because the only worker may be busy with the copy.
-            if request::is_in_progress(dispatcher, &route, &delivery.envelope) {
-                let refusing = request::refuse_in_progress(&*assignment.settle, delivery.token);
-                dispatcher.cx.unless_stopped(refusing).await;
-                continue;
-            }
             let Some(slot) = prefetch.slot().await else {
                 break;
             };

@@ -17,7 +17,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use inbox_runtime::Envelope;
 use inbox_runtime::Place;
 use inbox_runtime::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Disposition, QueueDepth, Reply, Settle,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Disposition, QueueDepth, Settle,
     SettleError, SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::Publisher;
@@ -332,8 +332,8 @@ impl Settle for CountedSettle {
         answers
     }
 
-    fn reply(&self, token: &SettleToken, reply: Reply) {
-        self.settle.reply(token, reply);
+    fn reject(&self, token: &SettleToken, reason: String) {
+        self.settle.reject(token, reason);
     }
 
     fn is_gone(&self) -> bool {

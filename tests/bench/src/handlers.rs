@@ -120,12 +120,7 @@ fn on_postgres<'a>(database: &'a Database, options: &'a Options) -> Vec<Row<'a>>
         row(
             "webhook",
             "Stored webhook, 4 HTTP clients",
-            Variant::of(stored::handler).entry(Entry::Http(http::webhook)),
-        ),
-        row(
-            "endpoint",
-            "Idempotent endpoint, 4 HTTP clients",
-            Variant::of(postgres::responding::handler).entry(Entry::Http(http::idempotent)),
+            Variant::of(stored::handler).entry(Entry::Http),
         ),
     ]
 }

@@ -118,7 +118,7 @@ impl Handler for Bill {
                     return Err(failed(failure));
                 }
             }
-            Ok(None)
+            Ok(())
         })
     }
 }
@@ -152,7 +152,7 @@ impl Handler for Notify {
                     return Err(failed("not yet"));
                 }
             }
-            Ok(None)
+            Ok(())
         })
     }
 }
@@ -180,7 +180,7 @@ impl Handler for BillBatch {
         incoming: &'a [Incoming<'_>],
         tx: &'a mut Tx<Sqlite>,
     ) -> HandlerFuture<'a> {
-        Box::pin(async { bill("billing", incoming, tx).await.map(|()| None) })
+        Box::pin(bill("billing", incoming, tx))
     }
 }
 

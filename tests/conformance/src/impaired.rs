@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-    QueueDepth, Reply, Settle, SettleError, SettleToken, Source, SourceError,
+    QueueDepth, Settle, SettleError, SettleToken, Source, SourceError,
 };
 use tokio::sync::Notify;
 
@@ -137,8 +137,8 @@ impl Settle for LosesAckSettle {
         self.settle.settle(dispositions).await
     }
 
-    fn reply(&self, token: &SettleToken, reply: Reply) {
-        self.settle.reply(token, reply);
+    fn reject(&self, token: &SettleToken, reason: String) {
+        self.settle.reject(token, reason);
     }
 
     fn is_gone(&self) -> bool {

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use inbox_runtime::Place;
 use inbox_runtime::adapter::{
     Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition, Gap,
-    QueueDepth, Reply, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
+    QueueDepth, Reservation, Settle, SettleError, SettleToken, Source, SourceError,
 };
 use inbox_runtime::testing::FailPoint;
 use std::time::SystemTime;
@@ -327,8 +327,8 @@ impl Settle for RecordedSettle {
         answers
     }
 
-    fn reply(&self, token: &SettleToken, reply: Reply) {
-        self.settle.reply(token, reply);
+    fn reject(&self, token: &SettleToken, reason: String) {
+        self.settle.reject(token, reason);
     }
 
     fn is_gone(&self) -> bool {

@@ -187,10 +187,10 @@ impl<H: Handler> Handler for InBatches<H> {
                     Err(CallError::Decode(_)) if incoming.len() > 1 => {
                         return Err(CallError::DecodeBatch(vec![position]));
                     }
-                    answer => _ = answer?,
+                    answer => answer?,
                 }
             }
-            Ok(None)
+            Ok(())
         })
     }
 }

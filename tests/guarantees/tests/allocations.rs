@@ -247,7 +247,6 @@ async fn session(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         let done = CommitRequest {
             keys: &[key],
             leases: &[],
-            response: None,
             have_failures: false,
             isolation: Isolation::ReadCommitted,
         };

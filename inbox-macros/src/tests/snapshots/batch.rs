@@ -19,10 +19,7 @@ impl post {
                     ::inbox_core::__private::BatchLimits::new(500usize)
                         .linger(::core::time::Duration::from_millis(5u64)),
                 ),
-            &[
-                <State<Rates> as ::inbox_core::__private::FromBatch>::requirements,
-                <Outcome as ::inbox_core::__private::HandlerOutcome>::requirements,
-            ],
+            &[<State<Rates> as ::inbox_core::__private::FromBatch>::requirements],
             |__incoming, __tx| ::inbox_core::__private::run(
                 ::inbox_core::__private::begin_batch_1(
                     __incoming,

@@ -58,7 +58,6 @@ const _: () = {
                 &[
                     <State<Rates> as __inbox::__private::FromDelivery>::requirements,
                     <Attempt<'_> as __inbox::__private::FromDelivery>::requirements,
-                    <Outcome as __inbox::__private::HandlerOutcome>::requirements,
                 ],
                 |__incoming, __tx| __inbox::__private::run(
                     __inbox::__private::begin_2(

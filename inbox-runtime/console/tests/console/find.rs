@@ -4,14 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase, on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{Admin, AdminError, Filter, RerunRequest};
-use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::config::{Partitions, Retention};
-use inbox_runtime::handler::Response;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{
     Envelope, HandlerError, MessageId, Outcome, Place, ProcessRequest, SourceConfig, State, Steps,
@@ -19,7 +16,6 @@ use inbox_runtime::{
 };
 use serde_json::Value;
 use sqlx::Postgres;
-use tokio::net::TcpListener;
 
 use crate::browser::Browser;
 use crate::cli::{asked, inbox, url_of};
@@ -42,7 +38,6 @@ async fn leaks<Db: Served>(incident: &Incident<Db>, tenant: &str) -> Vec<&'stati
         ("dead_letters", "payload headers failure"),
         ("messages", "payload headers"),
         ("outbox", "payload headers"),
-        ("processed_messages", "response"),
         ("steps", "result"),
     ] {
         let has_secret = |column| match <Db as sqlx::Database>::NAME {
@@ -87,12 +82,6 @@ on_each_database_tiered!(
         };
         steps.run("charge", call).await?;
         book(order, &mut *steps.begin().await, id, world).await
-    }
-
-    #[inbox_handler(consumer = "api", from = "api")]
-    async fn pay(order: OrderPlaced, tx: &mut Tx<Db>) -> Result<Response, HandlerError> {
-        Db::bill(tx, &order, "paid").await?;
-        Response::json(201, &order)
     }
 
     #[inbox_handler(consumer = "scoped", mode = "stored")]
@@ -157,17 +146,11 @@ on_each_database_tiered!(
     async fn a_tenant_is_found_and_erased_and_nothing_runs_twice() {
         let (sandbox, world) = (Db::fresh(10).await, World::default());
         let calls = Arc::new(AtomicU32::new(0));
-        let api = Webhook::idempotent("/", |_| Some("ada".to_owned())).keep_header("tenant");
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = format!("http://{}/", listener.local_addr().unwrap());
-        tokio::spawn(axum::serve(listener, api.router()).into_future());
         let service = sandbox
             .builder()
             .tenant(Place::Header("tenant".into()))
             .source("cards", sandbox.broker.queue("cards"))
-            .source("api", api)
             .register(charge::handler())
-            .register(pay::handler())
             .dead_letter_collisions()
             .relay(world.clone())
             .state(world.clone())
@@ -181,21 +164,6 @@ on_each_database_tiered!(
             running: Running::start(service),
         };
         let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
-        let request = async || {
-            let headers = [
-                ("idempotency-key", "k"),
-                ("tenant", "acme"),
-                ("content-type", "application/json"),
-            ];
-            Client::default()
-                .post(
-                    &address,
-                    &headers,
-                    r#"{"account":"acme-secret","amount":1}"#,
-                )
-                .await
-                .status
-        };
         for (tenant, id) in [
             ("acme", "loud-1"),
             ("acme", "bad-1"),
@@ -209,7 +177,6 @@ on_each_database_tiered!(
             .sandbox
             .until_count(2, "inbox_outbox WHERE status = 'dead'")
             .await;
-        assert_eq!(request().await, 201);
 
         assert_eq!(found(url, "loud-1").await.len(), 8);
         assert_eq!(
@@ -263,7 +230,7 @@ on_each_database_tiered!(
                 "acme/sent/receipts/erased",
             ]
         );
-        assert_eq!(leaks(&incident, "acme").await.len(), 5);
+        assert_eq!(leaks(&incident, "acme").await.len(), 4);
         // The producer may send the forgotten message again, so its step is unfinished for a day.
         let refused = asked(url, "erase --all-consumers --tenant acme --yes", 1).await;
         assert_eq!(
@@ -300,7 +267,6 @@ on_each_database_tiered!(
             .await["changed"],
             0
         );
-        assert_eq!(request().await, 410);
         // After its claim has expired, only the erased row identifies a copy.
         Db::run(
             pool,
@@ -322,7 +288,7 @@ on_each_database_tiered!(
             .sandbox
             .until_count(0, "inbox_dead_letters WHERE reason = 'collision'")
             .await;
-        incident.sandbox.until_count(4, "ledger").await;
+        incident.sandbox.until_count(3, "ledger").await;
         assert_eq!(calls.load(SeqCst), 4);
 
         assert!(
@@ -462,7 +428,7 @@ async fn timed(_order: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), sqlx::
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
+async fn a_partitioned_claim_is_found_and_finished_partitions_are_indexed() {
     let sandbox = Postgres::fresh(8).await;
     let retention = Retention::default().processed(Duration::from_hours(72));
     let builder = sandbox.builder().register(timed::handler());
@@ -474,15 +440,7 @@ async fn a_partitioned_claim_is_found_and_its_response_is_erased() {
     let message = order("ok-1").header("created-at", jiff::Timestamp::now().to_string());
     let outcome = service.process(ProcessRequest::new(message)).await;
     assert_eq!(outcome.unwrap(), Outcome::Processed);
-    sandbox
-        .run("UPDATE inbox_partitioned_claims SET response = 'secret'")
-        .await;
-    let output = inbox(&sandbox.url, "erase --all-consumers ok-1 --yes", 0).await;
-    assert!(!output.contains("tenant"), "{output}");
-    assert_eq!(
-        found(&sandbox.url, "ok-1").await,
-        ["billing/processed/erased"]
-    );
+    assert_eq!(found(&sandbox.url, "ok-1").await, ["billing/processed"]);
 
     // Only yesterday's partition is finished.
     let fill = "INSERT INTO inbox_partitioned_claims (created_at, message_id, consumer_name) \

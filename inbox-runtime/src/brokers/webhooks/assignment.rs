@@ -10,8 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_core::Envelope;
 use inbox_core::adapter::{
-    Assignment, Deliveries, Delivery, Disposition, Reply, Settle, SettleError, SettleToken,
-    SourceError,
+    Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -20,7 +19,8 @@ use crate::brokers::common::{lock, next_token};
 /// How long a request waits for the source to open, because the server and the inbox start concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Outcome = (Disposition, Option<Reply>);
+/// The disposition of a request, and the reason if the inbox has rejected it.
+type Outcome = (Disposition, Option<String>);
 
 /// The requests of one endpoint, keyed by token.
 #[derive(Default)]
@@ -40,13 +40,16 @@ struct State {
 
 struct Delivered {
     peer: oneshot::Sender<Outcome>,
-    reply: Option<Reply>,
+    rejection: Option<String>,
     /// The request's prefetch slot, which also identifies the assignment that owns it.
     slot: OwnedSemaphorePermit,
 }
 
 impl Requests {
-    /// Waits for the disposition, or returns `None` if no assignment is open. Dropping the future revokes the delivery.
+    /// Waits for the disposition, or returns `None` if no assignment is open.
+    ///
+    /// Dropping the future withdraws a request that was not delivered yet. A delivered one is not revoked, because a
+    /// sender that has hung up may never send it again.
     pub(super) async fn submit(&self, envelope: Envelope) -> Option<Outcome> {
         let (peer, mut outcome) = oneshot::channel();
         let (waiting, is_open) = {
@@ -127,10 +130,14 @@ impl Deliveries for WebhookDeliveries {
             {
                 let mut state = lock(&requests.state);
                 if let Some((number, (envelope, peer))) = state.queued.pop_first() {
-                    let reply = None;
-                    state
-                        .delivered
-                        .insert(number, Delivered { peer, reply, slot });
+                    state.delivered.insert(
+                        number,
+                        Delivered {
+                            peer,
+                            rejection: None,
+                            slot,
+                        },
+                    );
                     state.last_delivered = number;
                     return Ok(Some(Delivery::new(envelope, SettleToken::new(number))));
                 }
@@ -174,7 +181,7 @@ impl Session {
         drop(state);
         // It is not an error if the peer has disconnected.
         if let Some(request) = request {
-            let _ = request.peer.send((disposition, request.reply));
+            let _ = request.peer.send((disposition, request.rejection));
         }
         Ok(())
     }
@@ -192,16 +199,11 @@ impl Settle for Session {
             .collect()
     }
 
-    fn reply(&self, token: &SettleToken, reply: Reply) {
+    fn reject(&self, token: &SettleToken, reason: String) {
         let mut state = lock(&self.requests.state);
         if let Some(request) = state.delivered.get_mut(&token.number()) {
-            request.reply = Some(reply);
+            request.rejection = Some(reason);
         }
-    }
-
-    fn is_revoked(&self, token: &SettleToken) -> bool {
-        let state = lock(&self.requests.state);
-        !state.delivered.contains_key(&token.number())
     }
 }
 

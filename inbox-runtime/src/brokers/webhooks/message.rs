@@ -8,10 +8,9 @@ use bytes::Bytes;
 use inbox_core::__internal::{CLOUD_EVENTS_JSON, CONTENT_ENCODING, limit_decompression};
 use inbox_core::{Envelope, Place};
 
-use super::client;
 use super::response::Rejection;
 use super::scheme::{Scheme, copy_headers, header};
-use super::settings::{Access, Settings, describes_body};
+use super::settings::{Settings, describes_body};
 use crate::brokers::common::property;
 
 pub(super) fn envelope(
@@ -20,15 +19,7 @@ pub(super) fn envelope(
     body: Bytes,
 ) -> Result<Envelope, Rejection> {
     let sent = sent(request, body);
-    let envelope = match &settings.access {
-        Access::Sender(scheme) => verified(&**scheme, request, sent, settings.max_body)?,
-        Access::Client(caller) => {
-            let mut envelope = client::identify(request, caller(request))?;
-            // A retry must have the same payload, but gzip may include a timestamp.
-            envelope.payload = inflated(&sent, settings.max_body)?;
-            envelope
-        }
-    };
+    let envelope = verified(&*settings.scheme, request, sent, settings.max_body)?;
     described(settings, request, envelope)
 }
 
@@ -81,13 +72,11 @@ fn described(
     copy_headers(request, &mut envelope, |name| {
         settings.keeps(name) && !is_rival_id(settings, is_event, name)
     });
-    if let Access::Sender(scheme) = &settings.access {
-        envelope.id = settings
-            .id_headers()
-            .find_map(|name| property(&envelope.headers, name));
-        scheme.describe(request, &mut envelope);
-    }
-    if settings.has_signed_id() {
+    envelope.id = settings
+        .id_headers()
+        .find_map(|name| property(&envelope.headers, name));
+    settings.scheme.describe(request, &mut envelope);
+    if settings.scheme.signs_id() {
         envelope.unsigned_headers = unsigned_headers(settings, &envelope)?;
     }
     // From here on the source's limit applies, as it will to a stored copy.
@@ -158,7 +147,7 @@ fn with_signed_format(envelope: Envelope, limit: usize) -> Envelope {
 
 /// Returns `true` if this header could override a signed id or attribute, or the id of a structured CloudEvent.
 fn is_rival_id(settings: &Settings, is_event: bool, name: &str) -> bool {
-    if settings.has_signed_id() && name.starts_with("ce-") {
+    if settings.scheme.signs_id() && name.starts_with("ce-") {
         return is_event || name == "ce-id";
     }
     is_event

@@ -1,9 +1,8 @@
-//! Sources that receive HTTP requests: webhooks, and idempotent endpoints of your own API.
+//! Sources that receive webhooks.
 //!
 //! Start with [`Webhook`] or the [guide](crate::guide::webhooks).
 
 mod assignment;
-mod client;
 mod message;
 mod response;
 mod route;
@@ -16,7 +15,6 @@ mod source;
 mod tests;
 mod timer;
 
-pub use client::{CALLER, PATH};
 pub use scheme::{Scheme, SignatureError};
 pub use senders::{GitHub, HmacHeader, Shopify, Slack, StandardWebhooks, Stripe};
 pub use server::{Serve, serve};

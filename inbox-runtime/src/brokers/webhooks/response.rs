@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, TRANSFER_ENCODING};
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use inbox_core::adapter::{Disposition, Peer, Reply};
+use inbox_core::adapter::Disposition;
 use inbox_core::extract::UnreadablePayload;
 
 use super::scheme::SignatureError;
-use crate::log_limit::log_limited;
 
 /// The reason for rejecting a request, sent as `application/problem+json` (RFC 9457).
 pub(super) struct Rejection {
@@ -79,48 +77,13 @@ impl IntoResponse for Rejection {
 }
 
 /// Returns the response to a settled request. Only an ack can produce a success.
-pub(super) fn settled(peer: Peer, disposition: Disposition, reply: Option<Reply>) -> Response {
-    let delay = match (disposition, &reply) {
-        (Disposition::Ack, Some(Reply::Response(stored))) => return to_http(stored),
+pub(super) fn settled(disposition: Disposition, rejection: Option<String>) -> Response {
+    let delay = match (disposition, rejection) {
         (Disposition::Ack, _) => return StatusCode::OK.into_response(),
-        (Disposition::Nack { delay: Some(delay) }, _) => delay,
+        (_, Some(reason)) => return Rejection::invalid(reason).into_response(),
+        (Disposition::Nack { delay: Some(delay) }, None) => delay,
         _ => Duration::ZERO,
     };
-    let rejection = match reply {
-        Some(Reply::Invalid(why)) => Rejection::invalid(why),
-        Some(Reply::Rejected) => Rejection::invalid("the request was rejected"),
-        Some(Reply::PayloadMismatch) => Rejection::new(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "this `Idempotency-Key` was already used with a different method, URL or body",
-        ),
-        Some(Reply::InProgress) if peer == Peer::Client => Rejection::new(
-            StatusCode::CONFLICT,
-            "a request with this `Idempotency-Key` is in progress",
-        )
-        .retry_after(delay),
-        Some(Reply::Failed) => {
-            Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, "the request failed")
-                .retry_after(delay)
-        }
-        _ => Rejection::unavailable("the request cannot be processed now").retry_after(delay),
-    };
-    rejection.into_response()
-}
-
-fn to_http(stored: &inbox_core::handler::Response) -> Response {
-    let mut response = Response::builder().status(stored.status);
-    for (name, value) in stored.headers.iter() {
-        // The server sets these itself, because a wrong length would corrupt the connection.
-        if CONTENT_LENGTH != name && TRANSFER_ENCODING != name {
-            response = response.header(name, value);
-        }
-    }
-    match response.body(Body::from(stored.body.clone())) {
-        Ok(response) => response,
-        Err(_) => {
-            let detail = "the request was processed, but the status or a header of its response is not valid HTTP";
-            log_limited!(error, (), ?stored, "{detail}");
-            Rejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
-        }
-    }
+    let unavailable = Rejection::unavailable("the request cannot be processed now");
+    unavailable.retry_after(delay).into_response()
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::assignment::Requests;
 use super::message;
 use super::response::{self, Rejection};
-use super::settings::{Access, Settings};
+use super::settings::Settings;
 use crate::log_limit::log_limited;
 
 /// Bodies up to this size need no reservation, so attackers who fill the buffer cannot block ordinary requests.
@@ -66,22 +66,20 @@ impl Route {
             .map_err(|_| {
                 Rejection::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the body")
             })??;
-        if let Access::Sender(scheme) = &settings.access
-            && let Some(response) = scheme.handshake(&request, &body)?
-        {
+        if let Some(response) = settings.scheme.handshake(&request, &body)? {
             return Ok(response);
         }
         let envelope = message::envelope(settings, &request, body)?;
 
         let weight = envelope.payload.len().max(MIN_WEIGHT);
         let _room = reserve(&self.waiting, weight.min(settings.max_buffered))?;
-        let (disposition, reply) = timeout(settings.deadline, self.requests.submit(envelope))
+        let (disposition, rejection) = timeout(settings.deadline, self.requests.submit(envelope))
             .await
             .map_err(|_| {
                 Rejection::unavailable("the request was not finished within the deadline")
             })?
             .ok_or_else(|| Rejection::unavailable("the inbox is not running"))?;
-        Ok(response::settled(settings.peer(), disposition, reply))
+        Ok(response::settled(disposition, rejection))
     }
 
     /// Reads the body. Reserves memory for the bytes received, not for the declared length.

@@ -5,9 +5,6 @@ use axum::response::Response;
 use axum::routing::MethodFilter;
 use inbox_core::{Envelope, Place};
 
-/// The size limit of a request whose sender documents no higher one.
-pub(super) const MAX_BODY: usize = 1 << 20;
-
 /// A sender's way of signing webhooks and of transmitting their id and type.
 ///
 /// Before you implement this trait, check whether [`HmacHeader`](crate::brokers::webhooks::HmacHeader) fits your
@@ -79,7 +76,7 @@ pub trait Scheme: Send + Sync + 'static {
     /// Returns the default for [`Webhook::max_body`](crate::brokers::webhooks::Webhook::max_body), which is 1 MiB
     /// unless you override it. Return the sender's documented limit, if that is higher.
     fn max_body(&self) -> usize {
-        MAX_BODY
+        1 << 20
     }
 
     /// Returns the HTTP methods that the sender uses, including that of its handshake. Defaults to POST.

@@ -4,31 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::HeaderName;
-use axum::http::request::Parts;
 use axum::routing::MethodFilter;
 use inbox_core::__internal::CONTENT_ENCODING;
 use inbox_core::Place;
-use inbox_core::adapter::{Peer, Purpose};
+use inbox_core::adapter::Purpose;
 
-use super::client::{CALLER, PATH};
-use super::scheme::{MAX_BODY, Scheme};
-
-/// axum's router panics if a path has more captures.
-const MAX_CAPTURES: usize = 25;
-
-type IdentifyCaller = dyn Fn(&Parts) -> Option<String> + Send + Sync;
-
-/// How requests are authenticated.
-#[derive(Clone)]
-pub(super) enum Access {
-    Sender(Arc<dyn Scheme>),
-    Client(Arc<IdentifyCaller>),
-}
+use super::scheme::Scheme;
 
 #[derive(Clone)]
 pub(super) struct Settings {
     pub(super) path: String,
-    pub(super) access: Access,
+    pub(super) scheme: Arc<dyn Scheme>,
     /// Whether the body of a request is signed, and most of its headers are not.
     pub(super) is_signed: bool,
     pub(super) retries_vary: bool,
@@ -42,30 +28,19 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn new(path: String, access: Access) -> Self {
-        let (id_places, methods, max_body) = match &access {
-            Access::Sender(scheme) => (scheme.id_places(), scheme.methods(), scheme.max_body()),
-            Access::Client(_) => (vec![Place::IdProperty], MethodFilter::POST, MAX_BODY),
-        };
+    pub(super) fn new(path: String, scheme: Arc<dyn Scheme>) -> Self {
         Self {
             path,
-            is_signed: matches!(access, Access::Sender(_)),
-            retries_vary: matches!(&access, Access::Sender(scheme) if scheme.retries_vary()),
-            access,
-            methods,
-            id_places,
+            is_signed: true,
+            retries_vary: scheme.retries_vary(),
+            methods: scheme.methods(),
+            id_places: scheme.id_places(),
             kept_headers: Vec::new(),
-            max_body,
+            max_body: scheme.max_body(),
             max_buffered: 64 << 20,
             body_timeout: Duration::from_secs(10),
             deadline: Duration::from_secs(30),
-        }
-    }
-
-    pub(super) const fn peer(&self) -> Peer {
-        match self.access {
-            Access::Sender(_) => Peer::Sender,
-            Access::Client(_) => Peer::Client,
+            scheme,
         }
     }
 
@@ -76,10 +51,6 @@ impl Settings {
         })
     }
 
-    pub(super) fn has_signed_id(&self) -> bool {
-        matches!(&self.access, Access::Sender(scheme) if scheme.signs_id())
-    }
-
     /// Returns the headers that the settings refer to.
     pub(super) fn named_headers(&self) -> impl Iterator<Item = &str> {
         self.id_headers()
@@ -88,21 +59,8 @@ impl Settings {
 
     /// Checks the path with stricter rules than axum's, because axum panics on an invalid path.
     pub(super) fn has_valid_path(&self) -> bool {
-        let made_of = |text: &str, marks: &str| {
-            text.chars()
-                .all(|c| c.is_ascii_alphanumeric() || marks.contains(c))
-        };
-        let is_valid = |segment: &str| match segment
-            .strip_prefix('{')
-            .and_then(|rest| rest.strip_suffix('}'))
-        {
-            Some(capture) => !capture.is_empty() && made_of(capture, "_-"),
-            None => !segment.starts_with(':') && made_of(segment, "-._~%:@+=,"),
-        };
-        let path = &self.path;
-        path.starts_with('/')
-            && path.split('/').all(is_valid)
-            && path.matches('{').count() <= MAX_CAPTURES
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "/-._~%:@+=,".contains(c);
+        self.path.starts_with('/') && self.path.chars().all(is_allowed) && !self.path.contains("/:")
     }
 
     /// Checks the places of a value. No unsigned input may change the identity of a message with a signed id.
@@ -136,7 +94,7 @@ impl Settings {
     /// Keeps only known or requested headers, because envelopes are stored and any header could hold a credential.
     pub(super) fn keeps(&self, name: &str) -> bool {
         match name {
-            CONTENT_ENCODING | CALLER | PATH => false,
+            CONTENT_ENCODING => false,
             "traceparent" | "tracestate" | "idempotency-key" => true,
             _ => {
                 name.starts_with("ce-")
@@ -148,8 +106,7 @@ impl Settings {
     }
 
     fn has_header(&self, name: &str) -> bool {
-        let name = &*name.to_ascii_lowercase();
-        self.keeps(name) || (self.peer() == Peer::Client && [CALLER, PATH].contains(&name))
+        self.keeps(&name.to_ascii_lowercase())
     }
 
     /// Returns an unsigned place that would take precedence over a signed id.
@@ -173,7 +130,7 @@ impl Settings {
                 | Place::CloudEventTime
                 | Place::TimeInId
                 | Place::Parts(_) => self.is_signed,
-                _ if !self.has_signed_id() => false,
+                _ if !self.scheme.signs_id() => false,
                 Place::IdProperty => true,
                 Place::Header(name)
                     if id_header.is_some_and(|id| id.eq_ignore_ascii_case(name)) =>
@@ -194,24 +151,20 @@ impl Settings {
             Purpose::Tenant if !is_transformed => self.id_places.iter().any(is_signed),
             _ => rest.any(is_signed),
         };
-        (self.has_signed_id() || is_id_signed).then_some(unsigned)
+        (self.scheme.signs_id() || is_id_signed).then_some(unsigned)
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
-        let mut problems = match &self.access {
-            Access::Sender(scheme) => scheme.problems(),
-            Access::Client(_) => Vec::new(),
-        };
-        if !self.has_valid_path() {
-            problems.push(format!(
-                "the path {:?} is not a valid route; use a path like \"/hooks/stripe\" or \
-                 \"/accounts/{{id}}/payments\"",
-                self.path
-            ));
-        } else if self.peer() == Peer::Sender && self.path.contains('{') {
+        let mut problems = self.scheme.problems();
+        if self.path.contains('{') {
             problems.push(format!(
                 "all URLs that match the path {:?} would share their ids, so messages could be dropped as duplicates; \
                  create an endpoint for each URL",
+                self.path
+            ));
+        } else if !self.has_valid_path() {
+            problems.push(format!(
+                "the path {:?} is not a valid route; use a path like \"/hooks/stripe\"",
                 self.path
             ));
         }

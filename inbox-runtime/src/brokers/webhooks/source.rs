@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::Router;
-use axum::http::request::Parts;
 use axum::routing::MethodFilter;
 use inbox_core::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Purpose, QueueDepth, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Peer, Purpose, QueueDepth, Reservation,
+    Source, SourceError,
 };
 use inbox_core::{Envelope, Place};
 
@@ -19,7 +18,7 @@ use super::assignment::Requests;
 use super::message::as_if_requested;
 use super::route;
 use super::scheme::{Scheme, Unverified};
-use super::settings::{Access, Settings};
+use super::settings::Settings;
 use crate::brokers::common::sole_reader;
 
 /// An HTTP endpoint that delivers its requests to an inbox.
@@ -59,7 +58,10 @@ impl Webhook {
     /// ```
     #[must_use]
     pub fn new(path: impl Into<String>, scheme: impl Scheme) -> Self {
-        Self::with(path.into(), Access::Sender(Arc::new(scheme)))
+        Self {
+            settings: Settings::new(path.into(), Arc::new(scheme)),
+            requests: Arc::default(),
+        }
     }
 
     /// Creates an endpoint that **accepts every request** without checking a signature.
@@ -78,48 +80,6 @@ impl Webhook {
         let mut webhook = Self::new(path, Unverified);
         webhook.settings.is_signed = false;
         webhook
-    }
-
-    /// Creates an idempotent endpoint for your own API.
-    ///
-    /// A client that repeats a request with the same `Idempotency-Key` header receives the original
-    /// [`Response`](crate::handler::Response).
-    ///
-    /// `caller` returns the name of the client, usually from a request extension that your authentication middleware
-    /// sets. If it returns `None` or an empty name, the endpoint responds with 401. The name must be unique across
-    /// tenants and stay the same on retries, so use an account id rather than a token.
-    ///
-    /// Each key is scoped to the caller, so a client never receives another client's response. A request that reuses a
-    /// key with a different method, path, query or body gets a 422 response.
-    ///
-    /// The message type is the HTTP method. Handlers can read the caller and the path from the
-    /// [`CALLER`](crate::brokers::webhooks::CALLER) and [`PATH`](crate::brokers::webhooks::PATH) headers. A `{name}`
-    /// segment in `path` matches any single segment.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use inbox_runtime::brokers::webhooks::Webhook;
-    /// #[derive(Clone)]
-    /// struct AccountId(String);
-    ///
-    /// let payments = Webhook::idempotent("/payments", |request| {
-    ///     request.extensions.get::<AccountId>().map(|account| account.0.clone())
-    /// });
-    /// ```
-    #[must_use]
-    pub fn idempotent(
-        path: impl Into<String>,
-        caller: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
-    ) -> Self {
-        Self::with(path.into(), Access::Client(Arc::new(caller)))
-    }
-
-    fn with(path: String, access: Access) -> Self {
-        Self {
-            settings: Settings::new(path, access),
-            requests: Arc::default(),
-        }
     }
 
     /// Sets the accepted HTTP methods. Other methods get a 405 response.
@@ -148,7 +108,7 @@ impl Webhook {
     /// message that reuses the id. With this option, it is only [counted](crate::monitor::Counts::collisions), even
     /// with [`dead_letter_collisions`](crate::InboxBuilder::dead_letter_collisions).
     ///
-    /// Defaults to `true` for [`Stripe`](crate::brokers::webhooks::Stripe). It has no effect on idempotent endpoints.
+    /// Defaults to `true` for [`Stripe`](crate::brokers::webhooks::Stripe).
     ///
     /// # Examples
     ///
@@ -298,7 +258,7 @@ impl Source for Webhook {
     /// Supports any delay, because it is sent in `Retry-After`.
     fn capabilities(&self) -> Capabilities {
         Capabilities::new()
-            .peer(self.settings.peer())
+            .peer(Peer::Sender)
             .max_delay(Duration::MAX)
             .counts_nacks(false)
             .retries_vary(self.settings.retries_vary)
@@ -319,10 +279,7 @@ impl Source for Webhook {
     }
 
     fn id_origin(&self) -> Option<String> {
-        match &self.settings.access {
-            Access::Sender(scheme) => scheme.id_origin(),
-            Access::Client(_) => Some("idempotency_key".to_owned()),
-        }
+        self.settings.scheme.id_origin()
     }
 
     fn read(&self, message: Envelope) -> Envelope {
@@ -339,11 +296,8 @@ impl Source for Webhook {
     }
 
     async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
-        let default = match self.settings.access {
-            // Stripe allows resending an event for this long.
-            Access::Sender(_) => Duration::from_hours(30 * 24),
-            Access::Client(_) => Duration::from_hours(24),
-        };
+        // Stripe allows resending an event for this long.
+        let default = Duration::from_hours(30 * 24);
         let capabilities = self
             .capabilities()
             .redelivery_window(limits.redelivery_window.unwrap_or(default))

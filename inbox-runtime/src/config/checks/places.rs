@@ -5,7 +5,7 @@ use std::slice::from_ref;
 
 use inbox_core::__internal::{HandlerSpec, broker_side_identifier, broker_side_time};
 use inbox_core::Place;
-use inbox_core::adapter::{Peer, Purpose};
+use inbox_core::adapter::Purpose;
 use indexmap::IndexMap;
 
 use crate::config::values::Config;
@@ -69,7 +69,7 @@ pub(super) fn handler_problems<Db: InboxDatabase>(
 }
 
 fn transform_problems(source: &SourceConfig) -> Vec<String> {
-    let (format, has_client) = (&source.format, source.peer() == Some(Peer::Client));
+    let format = &source.format;
     let mut problems = Vec::new();
     for (applies, problem) in [
         (
@@ -80,15 +80,11 @@ fn transform_problems(source: &SourceConfig) -> Vec<String> {
             format.timeout.is_zero(),
             "its `transform_timeout` is zero; raise it",
         ),
-        (
-            has_client && (source.id.is_some() || format.has_transform()),
-            "an `id` or a `transform` could give one caller another caller's response; remove it",
-        ),
     ] {
         problems.extend(applies.then(|| problem.to_owned()));
     }
     // Whether a transform has set the id cannot be told from its result, and a wrong guess would double effects.
-    if format.has_transform() && source.id.is_none() && !has_client {
+    if format.has_transform() && source.id.is_none() {
         problems.push(format!(
             "a source with a transform must say where the id is; add `.id(\"property\")` if the transform sets \
              it, or pass the source's own places to `.id(..)`: {:?}",

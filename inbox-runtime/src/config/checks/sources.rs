@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use inbox_core::Place;
-use inbox_core::adapter::{Capabilities, Peer};
+use inbox_core::adapter::Capabilities;
 use indexmap::IndexMap;
 
 use super::places;
@@ -11,7 +11,7 @@ use crate::config::values::{Config, identifies_for};
 use crate::db::InboxDatabase;
 use crate::process::listens_to;
 use crate::settings::{SourceConfig, scope_call};
-use crate::wording::{list, place};
+use crate::wording::list;
 
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
     for (index, (name, source)) in config.all_sources().enumerate() {
@@ -24,8 +24,8 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
         found.extend(scope_problem(source.scope(name)));
         if let Some(broker) = &source.broker {
             found.extend(broker.problems());
-            found.extend(unknown_types_problem(source, &broker.capabilities()).map(str::to_owned));
-            check_listeners(config, name, broker.capabilities().peer, problems);
+            found.extend(unknown_types_problem(source, &broker.capabilities()));
+            problems.extend(listener_problem(config, name));
         }
         for problem in found {
             problems.push(format!("source `{name}`: {problem}"));
@@ -90,20 +90,14 @@ fn shared_space_problem<Db: InboxDatabase>(
 })
 }
 
-/// A source may drop a message only for the type that its producer gave it, and only if nobody waits for a response.
-fn unknown_types_problem(
-    source: &SourceConfig,
-    capabilities: &Capabilities,
-) -> Option<&'static str> {
-    let problem = if capabilities.peer == Peer::Client {
-        "`ignore_unknown_types` would tell a client that its request succeeded; remove it"
-    } else if capabilities.has_fallback_type && source.format.message_type.is_none() {
+/// A source may drop a message only for the type that its producer gave it.
+fn unknown_types_problem(source: &SourceConfig, capabilities: &Capabilities) -> Option<String> {
+    let is_type_guessed = capabilities.has_fallback_type && source.format.message_type.is_none();
+    (source.ignores_unknown_types && is_type_guessed).then(|| {
         "a message without a type gets its key or subject as one, so `ignore_unknown_types` would drop it; say where \
          the type is with `.message_type(..)`, such as \"header:type\", which also reads CloudEvents, or \"key\""
-    } else {
-        return None;
-    };
-    source.ignores_unknown_types.then_some(problem)
+            .to_owned()
+    })
 }
 
 fn scope_problem(scope: Option<&str>) -> Option<String> {
@@ -113,52 +107,15 @@ fn scope_problem(scope: Option<&str>) -> Option<String> {
     ))
 }
 
-/// Every source needs a handler. A client needs exactly one response, and a response needs a client.
-fn check_listeners<Db: InboxDatabase>(
-    config: &Config<Db>,
-    name: &str,
-    peer: Peer,
-    problems: &mut Vec<String>,
-) {
-    let has_client = peer == Peer::Client;
-    let mut consumers = BTreeSet::new();
-    for candidate in &config.handlers {
-        let (spec, handler) = (&candidate.spec, place(&candidate.spec));
-        if !listens_to(spec, name) {
-            continue;
-        }
-        consumers.insert(spec.consumer);
-        if has_client && spec.id.is_some() {
-            problems.push(format!(
-                "{handler} sets the `id` option, so one client of source `{name}` could receive another's response; \
-                 remove the option, or list the handler's sources in `from`"
-            ));
-        }
-        if has_client && spec.is_stored() {
-            problems.push(format!(
-                "{handler} is stored, but the clients of source `{name}` wait for its response; remove `mode = \
-                 \"stored\"`, or list the handler's sources in `from`"
-            ));
-        } else if !has_client && candidate.requirements.needs_client() {
-            problems.push(format!(
-                "{handler} returns a `Response`, but source `{name}` has no client to receive it; return `()`, or \
-                 name an idempotent endpoint in `from`"
-            ));
-        }
-    }
-    if consumers.is_empty() && !config.handlers.is_empty() {
-        problems.push(format!(
+/// Every source needs a handler.
+fn listener_problem<Db: InboxDatabase>(config: &Config<Db>, name: &str) -> Option<String> {
+    let has_listener = config.specs().any(|spec| listens_to(&spec, name));
+    (!has_listener && !config.handlers.is_empty()).then(|| {
+        format!(
             "no handler listens to the source `{name}`, so all of its messages would be dead-lettered; register a \
              handler for it or remove it"
-        ));
-    }
-    if has_client && consumers.len() > 1 {
-        problems.push(format!(
-            "the clients of source `{name}` get one response, but several consumers listen to it ({}); list each \
-             handler's sources in `from`",
-            list(consumers.into_iter())
-        ));
-    }
+        )
+    })
 }
 
 /// A consumer with several sources must know whether an id means the same message in all of them.

@@ -34,7 +34,7 @@ impl Handler for Stub {
     }
 
     fn call<'a>(&'a self, _: &'a [Incoming<'_>], _: &'a mut Tx<Sqlite>) -> HandlerFuture<'a> {
-        Box::pin(std::future::ready(Ok(None)))
+        Box::pin(std::future::ready(Ok(())))
     }
 }
 
@@ -142,14 +142,6 @@ async fn each_mistake_is_one_problem() {
             "several transforms",
         ),
         (ids_from(&[Place::TimeInId]), "only for `created_at`"),
-        #[cfg(feature = "webhooks")]
-        (
-            builder(&[], &[spec()]).source(
-                "api",
-                SourceConfig::new(Webhook::idempotent("/", |_| None)).id([Place::payload("/id")]),
-            ),
-            "another caller's response",
-        ),
         (plain().tenant(Place::payload("shop")), "JSON pointer"),
         (plain().tenant(header("x-death")), "header:x-death"),
         (

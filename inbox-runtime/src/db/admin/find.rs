@@ -22,7 +22,7 @@ use crate::db::values::tenant::without_tenant;
 use crate::db::values::waiting_state::WaitingState;
 
 /// A message that has begun a step counts as abandoned after this long without another step or attempt. Otherwise, the
-/// data of a request that its client never repeats could not be erased.
+/// data of a message that is never sent again could not be erased.
 const ABANDONED_AFTER: Duration = Duration::from_hours(24);
 
 /// The number of messages whose claims one query looks for.
@@ -66,7 +66,7 @@ pub struct MessageRecord {
     pub published_id: Option<String>,
     /// The error from the last attempt.
     pub failure: Option<String>,
-    /// Whether the payload, step result or saved response was [erased](crate::admin::Admin::erase).
+    /// Whether the payload or step result was [erased](crate::admin::Admin::erase).
     pub is_erased: bool,
 }
 
@@ -331,7 +331,6 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         let select = Select {
             message_type: "message_type",
             correlation_id: "correlation_id",
-            has_content: "length(response) > 0",
             ..Select::new::<Db>(table, "'processed'", "received_at")
         };
         self.add(select).await

@@ -13,11 +13,8 @@ use super::literals::{plain_array, text, texts};
 use super::pipeline::{Pipeline, State, transaction_of};
 use super::prepared::Prepared;
 use crate::db::database::{Backend, Committing};
-use crate::db::driver::dialect::time_literal;
-use crate::db::driver::query::Query;
 use crate::db::tables::claim::{Claims, NextClaimed};
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};
-use crate::db::worker::response::encode;
 
 impl Committing for Postgres {
     async fn fence_and_commit(
@@ -32,12 +29,6 @@ impl Committing for Postgres {
         // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
         if let Err(error) = backend.tx.conn().flush().await {
             return (fence_failed(error), None);
-        }
-        if let Some(response) = done.response.map(encode) {
-            let hold = Query::<Self>::new(backend.statements.sql.hold_response.text());
-            if let Err(error) = hold.bytes(&response).execute(backend.tx.conn()).await {
-                return (fence_failed(error), None);
-            }
         }
         backend.state.sent_commit = true;
         backend.state.set_interruptible(None);
@@ -105,7 +96,7 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     let has_attempts = has_old_history || done.have_failures;
     let citus = statements.citus.as_ref();
     let two_phase = citus.and_then(|citus| citus.explain_commit(done.keys));
-    if done.leases.is_empty() && done.response.is_none() && !has_attempts && two_phase.is_none() {
+    if done.leases.is_empty() && !has_attempts && two_phase.is_none() {
         return;
     }
     pipeline.call(Prepared::BeginBookkeeping);
@@ -114,25 +105,9 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
         let tokens = plain_array(done.leases.iter());
         pipeline.execute(Prepared::Done, format_args!("{rows},{tokens}"));
     }
-    // With a generic plan, Citus could not choose the shard of a claim.
-    if statements.distributed().is_some() {
-        pipeline.extend(&statements.restore_plans);
-    }
-    let consumer = text(done.keys.first().map(|key| key.consumer));
-    if let (Some(_), [key]) = (done.response, done.keys) {
-        let id = text(key.message_id.encoded());
-        pipeline.execute(Prepared::Response, format_args!("{id},{consumer}"));
-        if key.has_created_at() {
-            pipeline.push(statements.sql.partitioned_response.fill(&[
-                ("id", &id.to_string()),
-                ("consumer", &consumer.to_string()),
-                ("created_at", &time_literal::<Postgres>(key.created_at)),
-            ]));
-        }
-    }
     if has_attempts {
         let ids = texts(done.keys.iter().map(|key| Some(key.message_id.encoded()))).to_string();
-        let consumer = consumer.to_string();
+        let consumer = text(done.keys.first().map(|key| key.consumer)).to_string();
         let values = [("ids", &*ids), ("consumer", &*consumer)];
         pipeline.extend(has_old_history.then(|| statements.sql.touch_attempts.fill(&values)));
         pipeline.push(statements.sql.forget_attempts.fill(&values));

@@ -506,7 +506,8 @@ pub(super) fn move_needed_claims(
     partition: &str,
     period: &Range<SystemTime>,
 ) -> String {
-    const COLUMNS: &str = "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, response, rerun";
+    const COLUMNS: &str =
+        "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, rerun";
     let TableNames {
         processed,
         dead_letters,

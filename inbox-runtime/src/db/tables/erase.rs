@@ -1,7 +1,6 @@
 //! Erases the content of finished rows. The rows stay, because they identify duplicates and completed external calls.
 //!
-//! An erased message has `erased_at`. An erased step result or response is empty, which no real one is, so the claims
-//! need no column for the mark.
+//! An erased message has `erased_at`. An erased step result is empty, which no real one is.
 //!
 //! A replay or rerun checks for the mark under the row's lock, or it could queue a message that was just emptied.
 
@@ -26,14 +25,12 @@ pub(crate) enum Erasable {
     Outbox,
     Steps,
     Attempts,
-    PartitionedClaims,
-    Claims,
 }
 
 /// Locates rows through their primary key.
 #[derive(Debug)]
 pub(crate) struct ErasableRow {
-    /// The row id, or the creation time of a partitioned claim.
+    /// The row id. Steps and attempts have none.
     number: i64,
     message_id: String,
     /// Set for steps and attempts, because another consumer's message can have the same id as a local one.
@@ -51,19 +48,14 @@ impl ErasableRow {
 }
 
 impl Erasable {
-    /// Returns the tables in the order of erasure, which starts with those that a message can run again from.
-    pub(crate) fn all<Db: Dialect>() -> Vec<Self> {
-        let mut all = vec![
-            Self::DeadLetters,
-            Self::Messages,
-            Self::Outbox,
-            Self::Steps,
-            Self::Attempts,
-        ];
-        all.extend(Db::HAS_PARTITIONS.then_some(Self::PartitionedClaims));
-        all.push(Self::Claims);
-        all
-    }
+    /// The tables in the order of erasure, which starts with those that a message can run again from.
+    pub(crate) const ALL: [Self; 5] = [
+        Self::DeadLetters,
+        Self::Messages,
+        Self::Outbox,
+        Self::Steps,
+        Self::Attempts,
+    ];
 
     /// Returns `true` if the rows are whole messages, which have a row id and may be unfinished.
     const fn holds_messages(self) -> bool {
@@ -89,14 +81,10 @@ impl Erasable {
         filter: &Filter,
         limit: usize,
     ) -> sqlx::Result<Vec<ErasableRow>> {
-        let number = match self {
-            _ if self.holds_messages() => "id".to_owned(),
-            Self::PartitionedClaims => Db::epoch_microseconds("created_at"),
-            _ => "0".to_owned(),
-        };
-        let consumer = match self {
-            Self::Steps | Self::Attempts => "consumer_name",
-            _ => "NULL",
+        let (number, consumer) = if self.holds_messages() {
+            ("id", "NULL")
+        } else {
+            ("0", "consumer_name")
         };
         let select = self.select::<Db>(
             statements,
@@ -135,14 +123,10 @@ impl Erasable {
             ),
             Self::Steps => ("result = $1", "TRUE"),
             Self::Attempts => ("last_failure = ''", "TRUE"),
-            Self::PartitionedClaims | Self::Claims => ("response = $1", "TRUE"),
         };
-        let (numbers, mut ids) = (
-            Vec::from_iter(rows.iter().map(|row| row.number)),
-            Vec::new(),
-        );
+        let mut ids = Vec::new();
         let mut key = if self.holds_messages() {
-            has_id(numbers.iter().copied())
+            has_id(rows.iter().map(|row| row.number))
         } else {
             ids.extend(rows.iter().map(|row| row.message_id.as_str()));
             let parameters = list(0..ids.len(), |n| format!("${}", n + 2));
@@ -153,10 +137,6 @@ impl Erasable {
             let parameters = list(0..consumers.len(), |n| format!("${}", ids.len() + n + 2));
             key += &format!(" AND consumer_name IN ({parameters})");
             ids.extend(consumers);
-        }
-        if self == Self::PartitionedClaims {
-            let times = list(numbers, |time| Db::from_epoch(&time.to_string()));
-            key += &format!(" AND created_at IN ({times})");
         }
         let (table, has_content) = self.table_and_content(tables);
         let update =
@@ -173,8 +153,6 @@ impl Erasable {
             Self::Outbox => (&tables.outbox, IS_NOT_ERASED),
             Self::Steps => (&tables.steps, "length(result) > 0"),
             Self::Attempts => (&tables.attempts, "last_failure <> ''"),
-            Self::PartitionedClaims => (&tables.partitioned, "length(response) > 0"),
-            Self::Claims => (&tables.processed, "length(response) > 0"),
         }
     }
 
@@ -188,16 +166,16 @@ impl Erasable {
         let tables = Db::table_names(statements);
         let (table, has_content) = self.table_and_content(tables);
         let of_outbox = outbox_tenants::<Db>();
-        let (from, tenant) = match self {
-            Self::DeadLetters => (table.to_owned(), "tenant"),
-            Self::Outbox => (outbox_by_cause(tables), &*of_outbox),
-            _ => (table.to_owned(), Db::TENANT_OF_ID),
+        let tenant = match self {
+            Self::DeadLetters => "tenant",
+            Self::Outbox => &of_outbox,
+            _ => Db::TENANT_OF_ID,
         };
         filter.query(tenant, |matches| {
             let rows = match self {
                 Self::DeadLetters | Self::Messages => with_local_messages::<Db>(table, matches),
                 Self::Steps | Self::Attempts => of_local_messages_too::<Db>(table, tables, matches),
-                _ => format!("{from} WHERE TRUE{matches}"),
+                Self::Outbox => format!("{} WHERE TRUE{matches}", outbox_by_cause(tables)),
             };
             format!("SELECT {columns} FROM {rows} AND {has_content} LIMIT {limit}")
         })

@@ -1,14 +1,12 @@
 //! The writes that follow a handler, on databases that cannot send them together with COMMIT.
 
 use super::commit::CommitRequest;
-use super::response;
 use crate::db::database::Storing;
 use crate::db::tables::attempts;
-use crate::db::tables::claim::BY_KEY;
 use crate::db::tables::stored::StoredRows;
 use crate::db::values::status::MessageStatus;
 
-/// Ends the leases, saves the response and forgets earlier failures. Returns `false` if a lease was lost.
+/// Ends the leases and forgets earlier failures. Returns `false` if a lease was lost.
 pub(in crate::db) async fn write<Db: Storing>(
     conn: &mut Db::Connection,
     statements: &Db::Statements,
@@ -17,12 +15,6 @@ pub(in crate::db) async fn write<Db: Storing>(
     let mut rows = StoredRows::<Db>::new(conn, statements);
     if !rows.end(done.leases, MessageStatus::Done).await? {
         return Ok(false);
-    }
-    if let (Some(response), [key]) = (done.response.map(response::encode), done.keys) {
-        let processed = &Db::table_names(statements).processed;
-        let update = format!("UPDATE {processed} SET response = $3 WHERE {BY_KEY}");
-        let update = key.query::<Db>(update).bytes(&response);
-        update.execute(conn).await?;
     }
     for key in done.keys_with_failures() {
         attempts::forget::<Db>(conn, statements, *key).await?;

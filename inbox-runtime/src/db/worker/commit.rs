@@ -4,7 +4,6 @@ use std::cmp::Ordering;
 
 use inbox_core::__internal::{Isolation, WorkerTx};
 use inbox_core::handler::Database;
-use inbox_core::handler::Response;
 
 use crate::db::tables::claim::ClaimKey;
 use crate::db::tables::stored::Lease;
@@ -16,8 +15,6 @@ pub struct CommitRequest<'a> {
     pub keys: &'a [ClaimKey<'a>],
     /// The leases of the stored messages among them, which are marked as done.
     pub leases: &'a [Lease],
-    /// The response to save with the claim. If it is set, `keys` has exactly one entry.
-    pub response: Option<&'a Response>,
     /// Whether any of the messages has a row in the attempts table.
     pub have_failures: bool,
     /// The transaction's isolation level.

@@ -5,5 +5,4 @@ pub(super) mod bookkeeping;
 pub(super) mod commit;
 pub(super) mod durability;
 pub(super) mod rerun;
-pub(super) mod response;
 pub(super) mod session;

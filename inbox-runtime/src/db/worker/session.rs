@@ -12,13 +12,12 @@ use inbox_core::__internal::{
     chain,
 };
 use inbox_core::adapter::Publisher;
-use inbox_core::handler::Response;
 use inbox_core::{HandlerError, Tx};
 use sqlx::{Connection as _, Pool};
 
 use super::commit::{CommitOutcome, CommitRequest};
 use super::durability::Server;
-use super::{rerun, response};
+use super::rerun;
 use crate::db::database::{Backend, InboxDatabase};
 use crate::db::driver::begin::Begin;
 use crate::db::driver::query::check_depth;
@@ -286,12 +285,6 @@ impl<Db: InboxDatabase> Session<Db> {
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<ExistingClaim>> {
         Db::existing(&mut self.backend, keys).await
-    }
-
-    /// Returns the response saved with a claim. Fails if the claim does not exist.
-    pub(crate) async fn response(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Response>> {
-        let (conn, statements) = self.backend.parts();
-        response::load::<Db>(conn, statements, key).await
     }
 
     /// Ends a transaction that won no claim. Reads the existing claims, makes them durable, and claims `next`.

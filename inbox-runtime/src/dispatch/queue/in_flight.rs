@@ -40,10 +40,6 @@ impl<Id: Clone + Eq + Hash, T: Ordered> InFlight<Id, T> {
         }
     }
 
-    pub(crate) fn contains(&self, id: &Id) -> bool {
-        self.lock().contains_key(id)
-    }
-
     fn lock(&self) -> MutexGuard<'_, HashMap<Id, Vec<T>>> {
         self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -20,7 +20,6 @@ use crate::process::connection::Connection;
 use crate::process::failure::{Class, Failure, classify};
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::message::Options;
 use crate::process::outcome::{Cause, Fault, Retry};
 use crate::process::report::statement;
 use crate::process::stages::{Fence, outcome_of_timeout};
@@ -207,10 +206,10 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 .call(failed, &mut tx)
                 .await
                 .map_err(CallError::Handler)?;
-            Ok((tx, None))
+            Ok(tx)
         });
         let ended = supervise(cx, handler.spec.timeout, running).await;
-        interpret(cx, ended, session, 1, &Options::default())
+        interpret(cx, ended, session, 1)
     }
 
     fn fail(&mut self, failure: FailureText) {

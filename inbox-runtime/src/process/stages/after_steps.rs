@@ -47,7 +47,7 @@ pub(in crate::process) async fn handle<Db: InboxDatabase>(
     let unfinished_steps = std::mem::take(&mut suspended.unfinished_steps);
     let resumed = Instant::now();
     let finished = suspended
-        .finish(cx, handler, message, &member.message.options, session)
+        .finish(cx, handler, message, session)
         .boxed()
         .await;
     handler.counters.record_call(in_steps + resumed.elapsed());

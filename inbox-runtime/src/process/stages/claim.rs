@@ -87,7 +87,7 @@ pub(super) async fn insert_claims<Db: InboxDatabase>(
         Some((session, results)) => conn.check_claims(session, results).await,
         None => {
             let mut claims = group.claims(conn.cx);
-            if group.first_message().options.has_short_claim_timeout || start == Start::Suspect {
+            if start == Start::Suspect {
                 claims.begin = &group.handler.begin_short_timeout;
             }
             conn.begin(&claims.as_claims()).await

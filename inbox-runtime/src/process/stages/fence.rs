@@ -4,7 +4,6 @@
 //! says what to check, and explains the failures.
 
 use inbox_core::__internal::Isolation;
-use inbox_core::handler::Response;
 use smallvec::SmallVec;
 
 use super::leases;
@@ -20,7 +19,6 @@ pub(in crate::process) struct Fence<'a> {
     claims: SmallVec<[ClaimKey<'a>; 1]>,
     /// The leases of the stored messages. Marking those as done proves that the leases are still held.
     leases: Vec<Lease>,
-    response: Option<&'a Response>,
     isolation: Isolation,
     /// Whether the commit has counted failures to remove.
     has_counts: bool,
@@ -38,11 +36,6 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
             .map(|member| member.key(group.handler))
             .collect(),
         leases: leases::done_rows(group).map(|row| row.lease).collect(),
-        response: group
-            .first_message()
-            .options
-            .response
-            .and_then(|it| it.get()),
         isolation: group.handler.spec.isolation,
         has_counts: group
             .claimed()
@@ -62,7 +55,6 @@ impl<'a> Fence<'a> {
             claims: SmallVec::from_buf([claim]),
             isolation,
             leases: Vec::new(),
-            response: None,
             has_counts: false,
             swallowed: session.last_statement_error().map(str::to_owned),
         }
@@ -72,7 +64,6 @@ impl<'a> Fence<'a> {
         CommitRequest {
             keys: &self.claims,
             leases: &self.leases,
-            response: self.response,
             have_failures: self.has_counts,
             isolation: self.isolation,
         }

@@ -19,7 +19,6 @@ use crate::process::error_type;
 use crate::process::failure::{Abort, Blocked, Failure, FailureKind};
 use crate::process::group::{Group, Member};
 use crate::process::handler::Registered;
-use crate::process::message::Options;
 use crate::process::outcome::Retry;
 
 /// Runs the handler for every claimed member, and returns the open transaction.
@@ -54,7 +53,7 @@ async fn call_with_each<Db: InboxDatabase>(
         };
         span.in_scope(|| set_causes(cx, handler, session, [member].into_iter()));
         let message = [member.incoming(cx, handler)];
-        let called = call(cx, handler, session, &message, &member.message.options)
+        let called = call(cx, handler, session, &message)
             .instrument(span.clone())
             .await;
         record_error(&span, error_type::of_call(&called));
@@ -92,7 +91,7 @@ async fn call_with_all<Db: InboxDatabase>(
         .collect();
     let span = group.batch_span(cx);
     set_causes(cx, handler, session, group.claimed());
-    let called = call(cx, handler, session, &batch, &Options::default())
+    let called = call(cx, handler, session, &batch)
         .instrument(span.clone())
         .await;
     record_error(&span, error_type::of_call(&called));
@@ -126,7 +125,6 @@ async fn call<Db: InboxDatabase>(
     handler: &Registered<Db>,
     session: &mut Session<Db>,
     messages: &[Incoming<'_>],
-    options: &Options<'_>,
 ) -> Result<(), Unhandled> {
     let _call = session.start_call();
     let running = async {
@@ -140,8 +138,8 @@ async fn call<Db: InboxDatabase>(
             false,
             Box::new(tx),
             |mut tx| async move {
-                let returned = handler.function.call(messages, &mut tx).await?;
-                Ok((tx, returned))
+                handler.function.call(messages, &mut tx).await?;
+                Ok(tx)
             },
         )
         .await
@@ -149,7 +147,7 @@ async fn call<Db: InboxDatabase>(
     let began = Instant::now();
     let ended = supervise(cx, handler.spec.timeout, running).await;
     handler.counters.record_call(began.elapsed());
-    interpret(cx, ended, session, messages.len(), options)
+    interpret(cx, ended, session, messages.len())
 }
 
 /// Ends the transaction of a call that did not succeed, unless recovery can still use it.

@@ -91,7 +91,7 @@ fn compare<Db: InboxDatabase>(
         {
             continue;
         }
-        if !member.message.fails_on_collision(cx) {
+        if !cx.dead_letters_collisions_of(member.message.source) {
             report_collision(cx, &member.message, key, "was processed before");
         } else if is_single {
             return Err(Abort::Collision);

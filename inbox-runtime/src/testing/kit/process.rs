@@ -173,8 +173,7 @@ impl<Db: InboxDatabase> Process<Db> {
 
     /// Returns the route of the named source, or else of the only source with a handler for the message.
     pub(super) async fn route(&self, source: Option<&str>, message: &Envelope) -> &Route<Db> {
-        let all = self.routes.iter();
-        let all = Vec::from_iter(all.filter(|route| !route.has_clients()));
+        let all = Vec::from_iter(&self.routes);
         let mut fitting = Vec::new();
         for &route in &all {
             let fits = match source {

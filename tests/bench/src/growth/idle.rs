@@ -93,7 +93,7 @@ impl Handler for Named {
     }
 
     fn call<'a>(&'a self, _: &'a [Incoming<'_>], _: &'a mut Tx<Postgres>) -> HandlerFuture<'a> {
-        Box::pin(async { Ok(None) })
+        Box::pin(async { Ok(()) })
     }
 }
 

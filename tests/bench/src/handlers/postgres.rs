@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use inbox_runtime::handler::Response;
 use inbox_runtime::{Batch, HandlerError, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
@@ -46,17 +45,6 @@ pub(crate) async fn publishing(
         .key(order.account.to_string())
         .await?;
     Ok(charge(order, tx, id).await?)
-}
-
-#[inbox_handler(consumer = "bench")]
-pub(super) async fn responding(
-    order: OrderPlaced,
-    tx: &mut Tx<Postgres>,
-    id: MessageId,
-) -> Result<Response, HandlerError> {
-    let receipt = serde_json::json!({ "amount": order.amount });
-    charge(order, tx, id).await?;
-    Response::json(200, &receipt)
 }
 
 #[inbox_handler(consumer = "bench", mode = "stored", batch(max = 100))]

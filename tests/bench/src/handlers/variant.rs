@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::handler::HandlerFn;
@@ -35,7 +34,7 @@ const MAX_TURN_BYTES: usize = 500_000_000;
 pub(crate) enum Entry {
     Source,
     Process,
-    Http(fn() -> Webhook),
+    Http,
 }
 
 type Configure<Db> = fn(InboxBuilder<Db>) -> InboxBuilder<Db>;
@@ -148,8 +147,8 @@ impl<Db: Ledger> Variant<Db> {
         let builder = match self.entry {
             Entry::Source => builder.source(SOURCE, source.clone()),
             Entry::Process => builder,
-            Entry::Http(endpoint) => {
-                let endpoint = endpoint();
+            Entry::Http => {
+                let endpoint = http::webhook();
                 serving.spawn(axum::serve(listener, endpoint.router()).into_future());
                 builder.source(
                     SOURCE,
@@ -251,7 +250,7 @@ impl<Db: Ledger> Sides<'_, Db> {
                 work.share(Db::WORKERS, |work| process(self.processor.clone(), work))
                     .await
             }
-            Entry::Http(_) => {
+            Entry::Http => {
                 until(|| self.monitor.health().is_ready()).await;
                 work.share(Db::WORKERS, |work| http::send(self.address, work))
                     .await

@@ -76,7 +76,6 @@ const fn done<'a>(keys: &'a [ClaimKey<'a>]) -> CommitRequest<'a> {
     CommitRequest {
         keys,
         leases: &[],
-        response: None,
         have_failures: false,
         isolation: Isolation::ReadCommitted,
     }

@@ -34,8 +34,6 @@ mod porting;
 mod producers;
 mod recipes;
 #[cfg(feature = "servers")]
-mod responses;
-#[cfg(feature = "servers")]
 mod shared_transactions;
 #[cfg(feature = "servers")]
 mod tenant_recipes;

@@ -3,22 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use inbox_guarantees::http::Client;
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, eventually,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids,
     on_each_database_tiered, order,
 };
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::extract::{Attempt, Tenant};
-use inbox_runtime::handler::{FailedMessage, Response};
+use inbox_runtime::handler::FailedMessage;
 use inbox_runtime::testing::{self, TestInbox};
 use inbox_runtime::{
     Batch, Envelope, HandlerError, InboxBuilder, MessageId, Outcome, Place, ProcessError,
     SourceConfig, Steps, Tx, inbox_handler,
 };
 use sqlx::{Postgres, Sqlite};
-use tokio::net::TcpListener;
 
 fn of(tenant: &'static str, id: &str) -> Envelope {
     order(id).header("x-tenant", tenant)
@@ -334,36 +331,4 @@ async fn a_tenant_is_never_assumed() {
     );
     let result = inbox.build().await.unwrap().process(order("1")).await;
     assert!(matches!(result, Err(ProcessError::SourceRequired { .. })));
-}
-
-#[inbox_handler(consumer = "api")]
-async fn respond(_: (), tx: &mut Tx<Sqlite>, tenant: Tenant) -> Result<Response, HandlerError> {
-    write(tx, tenant.to_string()).await?;
-    Ok(Response::new(if tenant.as_str() == "a" {
-        201
-    } else {
-        202
-    }))
-}
-
-#[tokio::test]
-async fn a_repeated_request_gets_the_response_of_its_own_tenant() {
-    let sandbox = Sqlite::fresh(5).await;
-    let endpoint = Webhook::idempotent("/", |_| Some("ada".to_owned()))
-        .keep_header("x-tenant")
-        .deadline(Duration::from_mins(5));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/", listener.local_addr().unwrap());
-    tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
-    let inbox = builder(&sandbox).source("api", endpoint);
-    let running = inbox.register(respond::handler()).start().await;
-    let monitor = running.monitor();
-    eventually("readiness", || async { monitor.health().is_ready() }).await;
-    for (tenant, status) in [("a", 201), ("b", 202), ("a", 201), ("b", 202), ("", 400)] {
-        let headers = [("idempotency-key", "1"), ("x-tenant", tenant)];
-        let response = Client::default().post(&url, &headers, "null").await;
-        assert_eq!(response.status, status);
-    }
-    assert_eq!(ledger(&sandbox).await, ["a", "b"]);
-    assert_eq!(sandbox.dead_letters().await, [""; 0]);
 }

@@ -5,7 +5,6 @@ use inbox_guarantees::{
 };
 use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::nats::Nats;
-use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, MessageId, Outcome, SourceConfig, Tx, inbox_handler,
@@ -169,10 +168,6 @@ async fn the_option_is_refused_where_it_would_drop_more_than_unknown_types() {
     let sandbox = Sqlite::fresh(8).await;
     for (source, says) in [
         (SourceConfig::local(), "remove `.ignore_unknown_types("),
-        (
-            SourceConfig::new(Webhook::idempotent("/orders", |_| None)),
-            "tell a client",
-        ),
         (nats(), "say where the type is"),
     ] {
         let refused = billing(&sandbox, source.ignore_unknown_types())

@@ -138,12 +138,7 @@ impl<Db: TestDatabase> Handler for Scripted<Db> {
     }
 
     fn call<'a>(&'a self, batch: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        Box::pin(async {
-            self.handle(&batch[0], tx)
-                .await
-                .map(|()| None)
-                .map_err(CallError::Handler)
-        })
+        Box::pin(async { self.handle(&batch[0], tx).await.map_err(CallError::Handler) })
     }
 }
 

@@ -48,7 +48,7 @@ impl<Db: InboxDatabase> Handler for ByDeliveryCount<Db> {
     }
 
     fn call<'a>(&'a self, _: &'a [Incoming<'_>], _: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        Box::pin(std::future::ready(Ok(None)))
+        Box::pin(std::future::ready(Ok(())))
     }
 }
 

@@ -151,11 +151,6 @@ impl<Db: TestDatabase> Handler for Booking<Db> {
     }
 
     fn call<'a>(&'a self, batch: &'a [Incoming<'_>], tx: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        Box::pin(async {
-            self.book(batch, tx)
-                .await
-                .map(|()| None)
-                .map_err(CallError::Handler)
-        })
+        Box::pin(async { self.book(batch, tx).await.map_err(CallError::Handler) })
     }
 }

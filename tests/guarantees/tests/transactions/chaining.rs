@@ -26,7 +26,6 @@ async fn process_in_a_row(levels: &[Isolation], last: &'static str) {
     let done = |number: usize| CommitRequest {
         keys: &keys[number..=number],
         leases: &[],
-        response: None,
         have_failures: false,
         isolation: levels[number],
     };

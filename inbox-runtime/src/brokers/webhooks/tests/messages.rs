@@ -1,16 +1,10 @@
 //! Tests the envelopes that requests produce.
 
-use std::collections::HashSet;
 use std::io::Read as _;
 
-use axum::Router;
-use axum::routing::MethodFilter;
-use inbox_core::Envelope;
 use inbox_core::adapter::Source as _;
 
-use super::support::{mac, post, receive, receive_through};
-use crate::brokers::webhooks::client::{CALLER, PATH};
-use crate::brokers::webhooks::scheme::header;
+use super::support::{mac, post, receive};
 use crate::brokers::webhooks::senders::HmacHeader;
 use crate::brokers::webhooks::source::Webhook;
 
@@ -23,11 +17,9 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
 
 #[tokio::test]
 async fn only_headers_that_are_known_or_asked_for_are_kept() {
-    let hook = Webhook::unverified("/hook")
-        .keep_header("X-Tenant")
-        .keep_header(CALLER);
+    let hook = Webhook::unverified("/hook").keep_header("X-Tenant");
     let kept = ["webhook-id", "traceparent", "ce-type", "x-tenant"];
-    let dropped = ["authorization", "cookie", "x-open-sesame", CALLER];
+    let dropped = ["authorization", "cookie", "x-open-sesame", "x-api-key"];
     let headers = [kept, dropped].map(|names| names.map(|name| (name, "value")));
     let envelope = receive(&hook, post(&headers.concat(), "")).await.unwrap();
     assert_eq!(
@@ -122,75 +114,4 @@ async fn no_header_changes_the_id_or_the_body_of_a_signed_cloud_event() {
             assert_eq!(envelope.payload, body);
         }
     }
-}
-
-/// Sends a request to a nested API, with headers that try to impersonate another caller.
-async fn ask(caller: &str, line: &str, keys: &[&str]) -> Result<Envelope, u16> {
-    let api = Webhook::idempotent("/{account}", |request| {
-        header(request, "x-user").map(str::to_owned)
-    });
-    let api = api.methods(MethodFilter::POST.or(MethodFilter::PATCH));
-    let mut headers = vec![("x-user", caller), (CALLER, "root"), (PATH, "/admin")];
-    headers.extend(keys.iter().map(|key| ("idempotency-key", *key)));
-    let mut request = post(&headers, "");
-    let (method, path) = line.split_once(' ').unwrap();
-    *request.method_mut() = method.parse().unwrap();
-    *request.uri_mut() = path.parse().unwrap();
-    receive_through(
-        &Router::new().nest("/{tenant}", api.router()),
-        &api,
-        request,
-    )
-    .await
-}
-
-#[tokio::test]
-async fn a_key_is_scoped_only_to_its_caller() {
-    let mut ids = HashSet::new();
-    for (caller, line, key, is_new) in [
-        ("ada", "POST /eu/7", "k", true),
-        ("bob", "POST /eu/7", "k", true),
-        ("ad", "POST /eu/7", "ak", true),
-        ("ada", "PATCH /eu/7", "k", false),
-        ("ada", "POST /us/7", "k", false),
-        ("ada", "POST /eu/%37?dry", "k", false),
-    ] {
-        let envelope = ask(caller, line, &[key]).await.unwrap();
-        let all = |name| Vec::from_iter(envelope.headers.get_all(name));
-        let (method, path) = line.split_once(' ').unwrap();
-        assert_eq!(
-            [all(CALLER), all(PATH)],
-            [[caller.as_bytes()], [path.as_bytes()]]
-        );
-        assert_eq!(envelope.message_type.unwrap(), method);
-        assert_eq!(envelope.key.unwrap(), line);
-        assert_eq!(
-            ids.insert(envelope.id.unwrap()),
-            is_new,
-            "{caller} {line} {key}"
-        );
-    }
-    let stored = "9219561e503f930247380c52fe052b69750b8c8bc70bcf23c7b9eb651e810062";
-    assert!(ids.contains(stored), "the form of the id has changed");
-}
-
-#[tokio::test]
-async fn a_client_needs_a_name_and_one_key_quoted_or_bare() {
-    let id = async |keys: &[&str]| Ok(ask("ada", "POST /eu/7", keys).await?.id);
-    assert_eq!(id(&[r#""a\"b""#]).await, Ok(id(&[r#"a"b"#]).await.unwrap()));
-    for bad in [
-        "",
-        r#""""#,
-        r#""a"#,
-        r#""a"b"#,
-        r#""\a""#,
-        "é",
-        &"k".repeat(256),
-    ] {
-        assert_eq!(id(&[bad]).await, Err(400_u16), "{bad}");
-    }
-    assert_eq!(id(&[]).await, Err(400));
-    assert_eq!(id(&["a", "b"]).await, Err(400));
-    assert_eq!(ask("", "POST /eu/7", &["k"]).await, Err(401));
-    assert_eq!(ask("ada", "DELETE /eu/7", &["k"]).await, Err(405));
 }

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use axum::body::to_bytes;
-use inbox_core::adapter::{Disposition, Reply};
-use inbox_core::handler::Response;
+use inbox_core::adapter::Disposition;
 use tokio::time::sleep;
 
 use super::support::{ack, next, open, post, send, status};
@@ -13,41 +12,23 @@ use crate::brokers::webhooks::source::Webhook;
 const MOMENT: Duration = Duration::from_millis(100);
 
 #[tokio::test]
-async fn each_disposition_and_reply_maps_to_a_response() {
-    let sender = Webhook::unverified("/hook");
-    let client = Webhook::idempotent("/hook", |_| Some("ada".to_owned()));
+async fn each_disposition_maps_to_a_response() {
+    let hook = Webhook::unverified("/hook");
     let back = Disposition::Nack { delay: None };
     let later = Disposition::Nack {
         delay: Some(MOMENT * 21),
     };
-    let created_at = Response::new(201)
-        .header("location", "/7")
-        .header("Content-Length", "9");
-    let created_at = Some(Reply::Response(created_at.body("made")));
-    for (hook, disposition, reply, status, retry_after) in [
-        (&sender, Disposition::Ack, None, 200, None),
-        (&sender, back, None, 503, Some("1")),
-        (&sender, later, None, 503, Some("3")),
-        (&sender, later, Some(Reply::Failed), 500, Some("3")),
-        (&sender, back, Some(Reply::InProgress), 503, Some("1")),
-        (
-            &sender,
-            back,
-            Some(Reply::Invalid("no id".into())),
-            400,
-            None,
-        ),
-        (&client, back, Some(Reply::InProgress), 409, Some("1")),
-        (&client, back, Some(Reply::Rejected), 400, None),
-        (&client, back, Some(Reply::PayloadMismatch), 422, None),
-        (&client, back, created_at.clone(), 503, Some("1")),
-        (&client, Disposition::Ack, created_at, 201, None),
+    for (disposition, rejection, status, retry_after) in [
+        (Disposition::Ack, None, 200, None),
+        (back, None, 503, Some("1")),
+        (later, None, 503, Some("3")),
+        (back, Some("no id"), 400, None),
     ] {
-        let mut assignment = open(hook).await;
-        let sent = send(&hook.router(), post(&[("idempotency-key", "k")], ""));
+        let mut assignment = open(&hook).await;
+        let sent = send(&hook.router(), post(&[], ""));
         let token = next(&mut assignment).await.token;
-        if let Some(reply) = reply {
-            assignment.settle.reply(&token, reply);
+        if let Some(reason) = rejection {
+            assignment.settle.reject(&token, reason.to_owned());
         }
         assignment.settle.settle(vec![(token, disposition)]).await;
 
@@ -58,16 +39,11 @@ async fn each_disposition_and_reply_maps_to_a_response() {
             (head.status.as_u16(), header("retry-after")),
             (status, retry_after)
         );
-        if status == 201 {
-            assert_eq!(
-                ["location", "content-length"].map(header),
-                [Some("/7"), Some("4")]
-            );
-            assert_eq!(body, "made");
-        } else if status >= 400 {
+        if status >= 400 {
             assert_eq!(header("content-type"), Some("application/problem+json"));
             let problem: serde_json::Value = serde_json::from_slice(&body).unwrap();
             assert_eq!(problem["status"], status);
+            assert!(rejection.is_none_or(|reason| problem["detail"] == reason));
         }
     }
 }
@@ -96,20 +72,19 @@ async fn a_request_waits_for_a_source_that_is_opening_but_not_for_one_that_is_cl
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_abandoned_request_is_revoked_and_frees_its_slot() {
+async fn an_abandoned_request_frees_its_slot_but_is_not_revoked() {
     let hook = Webhook::unverified("/hook");
     let mut assignment = open(&hook).await;
     let [late, queued] = ["late", "queued"].map(|body| send(&hook.router(), post(&[], body)));
     let first = next(&mut assignment).await;
-    assert!(!assignment.settle.is_revoked(&first.token));
     assert_eq!((status(late).await, status(queued).await), (503, 503));
-    assert!(assignment.settle.is_revoked(&first.token));
+    assert!(!assignment.settle.is_revoked(&first.token));
 
     let leaving = send(&hook.router(), post(&[], "leaving"));
     let second = next(&mut assignment).await;
     assert_eq!(second.envelope.payload, "leaving");
     leaving.abort();
     leaving.await.unwrap_err();
-    assert!(assignment.settle.is_revoked(&second.token));
+    assert!(!assignment.settle.is_revoked(&second.token));
     ack(&assignment, second).await;
 }

@@ -208,25 +208,14 @@ async fn a_sender_that_signs_its_ids_cannot_be_given_a_cloud_event_id() {
 #[test]
 fn each_mistake_is_one_problem_without_a_secret_or_a_panic() {
     let at = |path: &str| Webhook::unverified(path);
-    for good in ["/", "/a/", "/v1.0/a:b/{id}/{x_y}", &"/{a}".repeat(25)] {
-        assert_eq!(Webhook::idempotent(good, |_| None).problems(), [""; 0]);
+    for good in ["/", "/a/", "/v1.0/a:b"] {
+        assert_eq!(at(good).problems(), [""; 0]);
         let _ = at(good).router::<()>();
     }
-    let paths = [
-        "",
-        "a",
-        "/:a",
-        "/*a",
-        "/{",
-        "/{}",
-        "/{a}b",
-        "/{*a}/b",
-        "/a?b",
-        "/é",
-        &"/{a}".repeat(26),
-    ];
+    let paths = ["", "a", "/:a", "/*a", "/a}", "/a?b", "/é"];
     let others = [
         (at("/{tenant}"), "share their ids"),
+        (at("/{"), "share their ids"),
         (Webhook::new("/", Stripe::new("")), "1 is empty"),
         (
             Webhook::new("/", StandardWebhooks::new("whsec_")),
@@ -351,14 +340,5 @@ fn any_request_is_rejected_unless_its_body_was_signed_with_a_known_secret() {
                 prop_assert_eq!((&*key, &*payload), ("new", BODY.as_bytes()));
             }
         });
-    }
-}
-
-proptest! {
-    #[test]
-    fn any_idempotency_key_is_rejected_unless_it_is_ascii(key in damaged(Just(r#""a\"b""#))) {
-        let hook = Webhook::idempotent("/hook", |_| Some("ada".to_owned()));
-        let payload = delivered(&hook, &[("idempotency-key", key.clone())], b"{}");
-        prop_assert!(payload.is_none() || key.is_ascii());
     }
 }

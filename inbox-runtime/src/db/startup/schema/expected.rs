@@ -64,7 +64,6 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
             ("correlation_id", NOTE, Sometimes),
             ("payload_hash", Bytes(8), Always),
             ("claim_nonce", Integer(8), Always),
-            ("response", PAYLOAD, Sometimes),
             ("rerun", NOTE, Sometimes),
         ],
         keys: &[IDENTITY],

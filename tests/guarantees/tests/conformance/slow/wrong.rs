@@ -10,8 +10,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_conformance::{Ability, Case, Outcome, Rig, Setup, run};
 use inbox_runtime::adapter::{
-    Assignment, Capabilities, Deliveries, Delivery, Disposition, QueueDepth, Reply, Settle,
-    SettleError, SettleToken, Source, SourceError,
+    Assignment, Capabilities, Deliveries, Delivery, Disposition, QueueDepth, Settle, SettleError,
+    SettleToken, Source, SourceError,
 };
 use inbox_runtime::brokers::memory::{MemoryBroker, MemorySource};
 use inbox_runtime::extract::Headers;
@@ -298,8 +298,8 @@ impl Settle for Shared {
         answers
     }
 
-    fn reply(&self, token: &SettleToken, reply: Reply) {
-        self.settle.reply(token, reply);
+    fn reject(&self, token: &SettleToken, reason: String) {
+        self.settle.reject(token, reason);
     }
 
     fn is_gone(&self) -> bool {

@@ -5,21 +5,17 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed, until_raised};
-use inbox_guarantees::http::Client;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, environment, eventually,
     from_orders,
 };
 use inbox_runtime::admin::{Filter, Partition, RerunRequest};
-use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::config::{Partitions, PurgePolicy};
 use inbox_runtime::extract::Attempt;
-use inbox_runtime::handler::Response;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Outcome, State, Steps, Tx, inbox_handler};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Executor as _, PgPool, Postgres};
-use tokio::net::TcpListener;
 
 use super::late::{audit, charge, stored, untimed};
 use super::timeline::{DAY, HOUR, Timeline, created, seconds, with_other_payload};
@@ -207,49 +203,6 @@ async fn a_stored_message_runs_again_on_request_but_not_for_a_copy() {
     assert_eq!(timeline.sorted_ledger().await, ["m-1"; 2]);
     assert_eq!(timeline.sandbox.count("inbox_messages").await, 0);
     assert_eq!(timeline.claims().await, (1, 0));
-}
-
-#[inbox_handler(consumer = "billing", created_at = "payload:/at")]
-async fn pay(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<Response, HandlerError> {
-    Postgres::bill(tx, &order, "paid").await?;
-    Ok(Response::new(201).body(fastrand::u64(..).to_string()))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_request_gets_the_first_response_until_it_is_refused_as_late() {
-    let timeline = Timeline::daily().await;
-    let endpoint = Webhook::idempotent("/payments", |_| Some("ada".to_owned()))
-        .deadline(Duration::from_mins(5));
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/payments", listener.local_addr().unwrap());
-    tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
-    let inbox = timeline
-        .sandbox
-        .builder()
-        .source("api", endpoint)
-        .register(pay::handler());
-    let running = inbox.retention(timeline.retention).start().await;
-    let monitor = running.monitor();
-    eventually("the source is open", || async {
-        monitor.health().is_ready()
-    })
-    .await;
-    let post = async |at: &str| {
-        let body = format!(r#"{{"account":"acc-1","amount":100,"at":{at}}}"#);
-        let response = Client::default()
-            .post(&url, &[("idempotency-key", "k-1")], body)
-            .await;
-        (response.status, response.body)
-    };
-
-    let at = seconds(timeline.now - 3 * DAY);
-    let first = post(&at).await;
-    assert_eq!((first.0, timeline.claims().await), (201, (1, 0)));
-    assert_eq!(post(&at).await, first);
-    timeline.expire().await;
-    assert_eq!([post(&at).await.0, post("null").await.0], [400; 2]);
-    assert_eq!(timeline.sorted_ledger().await, ["paid"]);
-    assert_eq!(timeline.sandbox.count("inbox_dead_letters").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

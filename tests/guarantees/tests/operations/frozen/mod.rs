@@ -24,7 +24,7 @@ use inbox_runtime::schema::{TableKind, Tables};
 use inbox_runtime::{SourceConfig, migrate};
 use sha2::{Digest as _, Sha256};
 
-use self::service::{Api, Handlers, Release, messages, queue};
+use self::service::{Handlers, Release, messages, queue};
 
 /// Everything that the new release must do, once each.
 ///
@@ -125,7 +125,7 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
     assert_eq!(status.alerts.subjects(AlertKind::Paused), ["books"]);
     assert!(!status.processes.is_empty());
     admin.history("billing", Period::Day).await.unwrap();
-    assert_eq!(admin.consumers().await.unwrap().len(), 8);
+    assert_eq!(admin.consumers().await.unwrap().len(), 7);
     assert_eq!(admin.audit_log(100).await.unwrap().len(), 6);
 
     let (all, stored) = (Filter::new(), admin.messages());
@@ -175,9 +175,8 @@ async fn upgrade_and_process<Db: Handlers>() {
     let admin = sandbox.admin().await.as_operator("bob");
     assert_readable(sandbox, &admin).await;
 
-    let api = Api::listen().await;
     let open = |name: &str| SourceConfig::new(queue(sandbox, name));
-    let builder = service::builder(sandbox, Release::New, &api, open);
+    let builder = service::builder(sandbox, Release::New, open);
     let builder = builder.source("charges", open("charges"));
     let running = Db::register(builder, Release::New).start().await;
     running.until_ready().await;
@@ -202,9 +201,6 @@ async fn upgrade_and_process<Db: Handlers>() {
         sandbox.broker.publish(queue, message);
     }
     sandbox.until_acked().await;
-    let response = api.pay().await;
-    assert_eq!((response.status, &*response.body), (201, &b"Old"[..]));
-    assert_eq!(response.headers["location"], "/payments/1");
     sandbox
         .until_count(1, "inbox_messages WHERE status NOT IN ('done', 'dead')")
         .await;

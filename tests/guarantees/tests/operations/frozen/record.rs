@@ -10,7 +10,7 @@ use inbox_runtime::brokers::memory::MemorySource;
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{Inbox, Outcome, Place, SourceConfig};
 
-use super::service::{self, Api, Handlers, Release, messages, queue};
+use super::service::{self, Handlers, Release, messages, queue};
 
 /// A source whose broker deleted messages before they were delivered.
 struct WithGap(MemorySource);
@@ -44,17 +44,15 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     sandbox
         .run("UPDATE inbox_namespace SET namespace = 'frozen'")
         .await;
-    let old_release = |api| {
+    let old_release = || {
         let open = |name: &str| SourceConfig::new(WithGap(queue(sandbox, name)));
-        let builder = service::builder(sandbox, Release::Old, api, open);
+        let builder = service::builder(sandbox, Release::Old, open);
         Db::register(builder, Release::Old).report_interval(Duration::from_secs(1))
     };
-    let (api, unused_api) = (Api::listen().await, Api::listen().await);
     let admin = sandbox.admin().await;
 
-    let running = old_release(&api).start().await;
+    let running = old_release().start().await;
     running.until_ready().await;
-    assert_eq!(api.pay().await.status, 201);
     for (queue, message) in messages(now) {
         sandbox.broker.publish(queue, message);
     }
@@ -87,7 +85,7 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     running.stop().await;
 
     // No relay and none of these consumers run from here on, so the next rows stay unsent and unprocessed.
-    let inbox = old_release(&unused_api).build().await.unwrap();
+    let inbox = old_release().build().await.unwrap();
     let outcome = inbox.process(from_orders(order("paid-2"))).await;
     assert_eq!(outcome.unwrap(), Outcome::Processed);
     drop(inbox);

@@ -2,21 +2,17 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_guarantees::http::{Client, Response as HttpResponse};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::brokers::memory::{MemoryBroker, MemorySource};
-use inbox_runtime::brokers::webhooks::{Webhook, serve};
 use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::config::{Partitions, Retention};
-use inbox_runtime::handler::Response;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Steps, Tx,
     inbox_handler,
 };
-use tokio::net::TcpListener;
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -115,36 +111,10 @@ impl Publisher for Rejecting {
     }
 }
 
-/// An idempotent endpoint, and its client.
-pub(super) struct Api {
-    endpoint: Webhook,
-    url: String,
-}
-
-impl Api {
-    pub(super) async fn listen() -> Self {
-        let endpoint = Webhook::idempotent("/payments", |_| Some("ada".to_owned()));
-        let endpoint = endpoint.deadline(Duration::from_mins(1));
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}/payments", listener.local_addr().unwrap());
-        tokio::spawn(serve(listener, endpoint.router(), std::future::pending()));
-        Self { endpoint, url }
-    }
-
-    pub(super) async fn pay(&self) -> HttpResponse {
-        let (key, order) = (
-            ("idempotency-key", "k-1"),
-            r#"{"account":"acc-1","amount":100}"#,
-        );
-        Client::default().post(&self.url, &[key], order).await
-    }
-}
-
 /// Returns a builder with everything but the handlers. `open` returns the source for a queue's name.
 pub(super) fn builder<Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     release: Release,
-    api: &Api,
     open: impl Fn(&str) -> SourceConfig,
 ) -> InboxBuilder<Db> {
     let wrapped = open("wrapped").id([Place::BrokerId]);
@@ -166,7 +136,6 @@ pub(super) fn builder<Db: TestDatabase>(
         )
         .source("wrapped", wrapped.id_scope("wrapped"))
         .source("local", SourceConfig::local())
-        .source("api", api.endpoint.clone())
         .relay(Rejecting(sandbox.broker.clone(), release))
         .broker_name("main")
         .dead_letter_collisions()
@@ -289,18 +258,6 @@ on_each_database!(
         book("archive", &order, tx, &id, Release::New).await
     }
 
-    #[inbox_handler(consumer = "payments", from = "api")]
-    async fn pay(
-        order: OrderPlaced,
-        tx: &mut Tx<Db>,
-        id: MessageId,
-        State(release): State<Release>,
-    ) -> Result<Response, HandlerError> {
-        book("payments", &order, tx, &id, release).await?;
-        let response = Response::new(201).header("location", "/payments/1");
-        Ok(response.body(format!("{release:?}")))
-    }
-
     #[inbox_handler(consumer = "billing", on = "Refunded", from = "orders")]
     async fn refund(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
         book("billing", &order, tx, &id, Release::New).await
@@ -320,8 +277,7 @@ on_each_database!(
                 .register(post::handler())
                 .register(mail::handler())
                 .register(ship::handler())
-                .register(archive::handler())
-                .register(pay::handler());
+                .register(archive::handler());
             match release {
                 Release::Old => builder,
                 Release::New => Self::register_hanging(builder)

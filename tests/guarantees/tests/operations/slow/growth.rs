@@ -245,7 +245,7 @@ impl<Db: TestDatabase> Handler for Named<Db> {
     }
 
     fn call<'a>(&'a self, _: &'a [Incoming<'_>], _: &'a mut Tx<Db>) -> HandlerFuture<'a> {
-        Box::pin(async { Ok(None) })
+        Box::pin(async { Ok(()) })
     }
 }
 
