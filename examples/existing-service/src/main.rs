@@ -18,6 +18,8 @@ mod repository;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use config::{ConfigError, Environment, File};
 use inbox_runtime::config::InboxSettings;
 use inbox_runtime::{BoxError, LOG_FILTER, shutdown_signal};
@@ -48,8 +50,11 @@ async fn serve(config: Config, pool: PgPool, listener: TcpListener) -> Result<()
     let monitor = inbox.monitor(); // inbox
     let router = http::router(pool, move || monitor.health().is_ready()); // inbox
     let server = axum::serve(listener, router).with_graceful_shutdown(shutdown_signal());
-    let (served, _) = tokio::join!(server, inbox.run_until(shutdown_signal())); // inbox
-    Ok(served?)
+    let server = tokio::spawn(server.into_future());
+    inbox.run_until(shutdown_signal()).await; // inbox
+    // Without a limit, a client that has stalled would hold up the shutdown forever.
+    let _ = tokio::time::timeout(Duration::from_secs(5), server).await;
+    Ok(())
 }
 
 #[tokio::main]

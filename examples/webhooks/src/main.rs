@@ -8,11 +8,13 @@ mod tests;
 use std::path::Path;
 use std::time::Duration;
 
-use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook, serve};
+use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook};
 use inbox_runtime::{BoxError, HandlerError, Inbox, SourceConfig, Steps, Tx, inbox_handler};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 const ADDRESS: &str = "127.0.0.1:3000";
 
@@ -59,6 +61,17 @@ async fn send_receipt(payment: Payment, steps: Steps<Sqlite>) -> Result<(), Hand
 async fn send_mail(idempotency_key: String, payment: &Payment) -> Result<String, HandlerError> {
     println!("mailing a receipt to {}", payment.account);
     Ok(format!("mail-{idempotency_key}"))
+}
+
+/// Serves requests until `shutdown` completes, and then gives the open ones 5 seconds.
+async fn serve(listener: TcpListener, router: axum::Router, shutdown: impl Future<Output = ()>) {
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server = axum::serve(listener, router).with_graceful_shutdown(async { _ = stopped.await });
+    let server = tokio::spawn(server.into_future());
+    shutdown.await;
+    drop(stop);
+    // Without a limit, axum would wait forever for a client that has stalled in the middle of its headers.
+    let _ = timeout(Duration::from_secs(5), server).await;
 }
 
 async fn run(

@@ -1,7 +1,9 @@
-//! Runs the README's `curl` command.
+//! Runs the README's `curl` command, and stops the server.
 
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 use tokio::process::Command;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::*;
 
@@ -47,4 +49,20 @@ async fn the_readme_curl_command_sent_twice_takes_effect_once() -> Result<(), Bo
     let receipts = sqlx::query("SELECT 1 FROM receipts").fetch_all(&pool);
     assert_eq!(receipts.await?.len(), 1);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_stalled_client_does_not_hold_up_the_shutdown() -> Result<(), BoxError> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    let mut stalled = TcpStream::connect(address).await?;
+    stalled.write_all(b"POST /bank HTTP/1.1\r\n").await?;
+    // The server accepts connections in order, so it has read the stalled one once it has responded to another.
+    let later_request = async {
+        let mut curl = Command::new("curl");
+        let output = curl.args(["--noproxy", "*", &address.to_string()]).output();
+        assert!(output.await.unwrap().status.success());
+    };
+    let serving = serve(listener, axum::Router::new(), later_request);
+    Ok(timeout(Duration::from_mins(1), serving).await?)
 }

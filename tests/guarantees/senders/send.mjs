@@ -73,7 +73,7 @@ const sender = {
 async function post(headers, body, expected) {
   for (let tries = 1; ; tries++) {
     const response = await fetch(url, { method: "POST", headers: { "Content-Type": "application/json", ...headers }, body })
-      .catch((error) => new Response(String(error.cause), { status: 503 })); // The server closes idle connections.
+      .catch((error) => new Response(String(error.cause), { status: 503 })); // A sender retries a failed connection too.
     const text = await response.text();
     if (![408, 503].includes(response.status) || tries === 10) {
       return assert.equal(response.status, expected, `${response.status} ${text} for ${JSON.stringify(headers)}`);

@@ -1,6 +1,5 @@
 //! Runs the example without a broker. The relay posts signed requests, and a 2xx response confirms each one.
 
-use std::future::pending;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
@@ -11,7 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
-use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook, serve};
+use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook};
 use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::{BoxError, Envelope, Place, SourceConfig};
 use sha2::Sha256;
@@ -41,7 +40,7 @@ impl Broker for OnWebhooks {
         let listener = TcpListener::bind(&address)
             .await
             .map_err(|error| format!("WEBHOOK_ADDRESS: cannot listen at `{address}`: {error}"))?;
-        tokio::spawn(serve(listener, router, pending()));
+        tokio::spawn(axum::serve(listener, router).into_future());
         Ok(inbox)
     }
 

@@ -222,8 +222,8 @@ impl Webhook {
 
     /// Returns an axum router for this endpoint.
     ///
-    /// Pass it to [`serve`](crate::brokers::webhooks::serve), or merge or nest it into your own router. Middleware must
-    /// not modify a signed body.
+    /// Pass it to `axum::serve`, or merge or nest it into your own router. Middleware must not modify a signed body.
+    /// The router limits only bodies, so a public endpoint needs [a proxy](crate::guide::webhooks#limits).
     ///
     /// Set all options first, because later changes do not affect the router. If the path is invalid, the router is
     /// empty and `build()` reports the error.

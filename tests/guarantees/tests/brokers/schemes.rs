@@ -1,6 +1,5 @@
 //! The habits of real webhook senders: unsigned ids, forms, retries that vary, and handshakes.
 
-use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
@@ -15,9 +14,7 @@ use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
 };
 use inbox_runtime::admin::{Admin, Operator};
-use inbox_runtime::brokers::webhooks::{
-    GitHub, Scheme, SignatureError, Slack, Stripe, Webhook, serve,
-};
+use inbox_runtime::brokers::webhooks::{GitHub, Scheme, SignatureError, Slack, Stripe, Webhook};
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::monitor::Monitor;
 use inbox_runtime::{
@@ -100,7 +97,7 @@ impl Site {
         let sandbox = Postgres::fresh(2).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
-        tokio::spawn(serve(listener, hook.router(), pending()));
+        tokio::spawn(axum::serve(listener, hook.router()).into_future());
         let builder = Inbox::builder(sandbox.another_pool(12).await)
             .source(
                 "hook",

@@ -1,13 +1,12 @@
 //! A webhook with a signed id keeps its identity, whoever sends it again.
 
-use std::future::pending;
 use std::time::{Duration, UNIX_EPOCH};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, order};
-use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook, serve};
+use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook};
 use inbox_runtime::{
     InboxBuilder, MessageId, Place, ProcessRequest, SourceConfig, Tx, inbox_handler,
 };
@@ -53,7 +52,7 @@ impl Bank {
         let hook = Webhook::new("/bank", scheme).keep_header("x-note");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/bank", listener.local_addr().unwrap());
-        tokio::spawn(serve(listener, hook.router(), pending()));
+        tokio::spawn(axum::serve(listener, hook.router()).into_future());
         Self {
             sandbox: Postgres::fresh(8).await,
             source: SourceConfig::new(hook).redelivery_window(Duration::from_hours(1)),

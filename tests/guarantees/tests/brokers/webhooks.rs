@@ -1,6 +1,5 @@
 //! Webhooks over a real connection, down to the business rows.
 
-use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,7 +13,7 @@ use inbox_guarantees::proxy::Proxied as _;
 use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
 };
-use inbox_runtime::brokers::webhooks::{GitHub, Webhook, serve};
+use inbox_runtime::brokers::webhooks::{GitHub, Webhook};
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -117,7 +116,7 @@ impl Site {
         running.until_ready().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tokio::spawn(serve(listener, router, pending()));
+        tokio::spawn(axum::serve(listener, router).into_future());
         Self {
             address,
             clerk,

@@ -1,7 +1,6 @@
 //! Webhooks. The broker's role is played by a sender that signs requests and retries until it gets a 2xx.
 
 use std::collections::VecDeque;
-use std::future::pending;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +17,7 @@ use hyper_util::client::legacy;
 use inbox_conformance::{Ability, Rig, Setup, suite};
 use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::unique;
-use inbox_runtime::brokers::webhooks::{HmacHeader, Scheme, SignatureError, Webhook, serve};
+use inbox_runtime::brokers::webhooks::{HmacHeader, Scheme, SignatureError, Webhook};
 use inbox_runtime::{BoxError, Envelope};
 use sha2::Sha256;
 use tokio::net::TcpListener;
@@ -90,7 +89,7 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
             .with_state(Arc::clone(&sender))
             .merge(hook.router())
             .layer(from_fn_with_state(FAULT.get(), falsify));
-        tokio::spawn(serve(listener, router, pending()));
+        tokio::spawn(axum::serve(listener, router).into_future());
         Ok(Self { hook, sender })
     }
 

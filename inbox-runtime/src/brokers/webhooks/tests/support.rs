@@ -7,11 +7,10 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use hmac::{Hmac, KeyInit as _, Mac as _};
-use hyper::service::Service as _;
-use hyper_util::service::TowerToHyperService;
 use inbox_core::Envelope;
 use inbox_core::adapter::{Assignment, Delivery, Disposition, Source as _};
 use tokio::task::JoinHandle;
+use tower_service::Service as _;
 
 use crate::brokers::webhooks::source::Webhook;
 
@@ -24,7 +23,7 @@ pub(super) fn post(headers: &[(&str, &str)], body: impl Into<Body>) -> Request {
 }
 
 pub(super) fn send(router: &Router, request: Request) -> JoinHandle<Response> {
-    let response = TowerToHyperService::new(router.clone()).call(request);
+    let response = router.clone().call(request);
     tokio::spawn(async { response.await.unwrap() })
 }
 

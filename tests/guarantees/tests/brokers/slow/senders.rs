@@ -1,10 +1,9 @@
 //! Webhooks signed by the senders' own libraries (`tests/guarantees/senders`). Each is sent twice.
 
-use std::future::pending;
 use std::time::Duration;
 
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
-use inbox_runtime::brokers::webhooks::{GitHub, Scheme, StandardWebhooks, Stripe, Webhook, serve};
+use inbox_runtime::brokers::webhooks::{GitHub, Scheme, StandardWebhooks, Stripe, Webhook};
 use inbox_runtime::{Envelope, MessageId, SourceConfig, Tx, inbox_handler};
 use serde::de::IgnoredAny;
 use sqlx::Postgres;
@@ -56,7 +55,7 @@ async fn assert_one_row_each(sender: &str, scheme: impl Scheme, count: usize) {
     let hook = Webhook::new("/hook", scheme);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
-    tokio::spawn(serve(listener, hook.router(), pending()));
+    tokio::spawn(axum::serve(listener, hook.router()).into_future());
     let inbox = sandbox
         .builder()
         .source(

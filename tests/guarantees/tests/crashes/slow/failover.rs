@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -12,7 +11,7 @@ use inbox_guarantees::http::Client;
 use inbox_guarantees::replication::{Cluster, Replication, STANDBY};
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, TestDatabase as _, eventually};
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::webhooks::{Webhook, serve};
+use inbox_runtime::brokers::webhooks::Webhook;
 use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::config::Durability;
 use inbox_runtime::monitor::{AlertKind, Monitor};
@@ -120,7 +119,7 @@ impl ReplicatedService {
         let webhook = Webhook::unverified("/orders");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/orders", listener.local_addr().unwrap());
-        tokio::spawn(serve(listener, webhook.router(), pending()));
+        tokio::spawn(axum::serve(listener, webhook.router()).into_future());
         let named = |name: &str| builder(&cluster, name, durability());
         let builders = [
             named("inline")
