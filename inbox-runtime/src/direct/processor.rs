@@ -26,8 +26,8 @@ use crate::db::{Content, FailureText, InboxDatabase, Received};
 use crate::dispatch::{Dispatcher, Identity};
 use crate::observe::Origin;
 use crate::process::{
-    self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Recorder,
-    Registered, Retry,
+    self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Registered,
+    Retry,
 };
 use crate::routing::{Route, Target, Targets};
 use crate::settings::DIRECT;
@@ -350,7 +350,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 message.created_at = *created_at;
                 let may_start = &|| !self.dispatcher.is_paused(handler.spec.consumer);
                 let group = Group::new(handler, once((message, id)), false, None, may_start);
-                process::process(&mut self.conn, group, &mut NoLookahead, &mut Recorder).await[0]
+                process::process(&mut self.conn, group, &mut NoLookahead, &|_| None).await[0]
             }
             Target::Unidentified(_, why) | Target::Unrouted(why) => {
                 let text = self.explain(handler, why);

@@ -206,7 +206,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         };
         let postponed =
             delay.map(|delay| Retry::new(Cause::Postponed(Fault::NotReady)).after(delay));
-        if let Some(retry) = breakers.guard(job).excuse(None).or(postponed) {
+        if let Some(retry) = breakers.guard(job).postpone_probe(None).or(postponed) {
             return Err(retry);
         }
         let route = Arc::clone(&job.route);

@@ -74,9 +74,8 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let messages = messages.map(|entry| (entry.job.message(), &entry.id));
         let permit = group.permit.take();
         let messages = Group::new(handler, messages, group.is_fresh, permit, may_start);
-        // Unless the message is a probe, the guard counts attempts and writes dead letters, as `Recorder` does.
-        let recovery = &mut { guard };
-        let outcomes = process(&mut settler.conn, messages, lookahead, recovery).await;
+        let excuse = &|action| guard.excuse(action);
+        let outcomes = process(&mut settler.conn, messages, lookahead, excuse).await;
         for (entry, outcome) in group.entries.iter_mut().zip(outcomes) {
             settler.record(&mut entry.job, &entry.id, outcome).await;
         }

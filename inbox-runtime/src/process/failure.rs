@@ -44,7 +44,7 @@ impl<Db: InboxDatabase> From<Retry> for Abort<Db> {
 }
 
 /// The reason why a message must not reach its handler.
-pub(crate) enum Blocked {
+pub(super) enum Blocked {
     /// Its id has an open dead letter.
     DeadLetter,
     /// A copy of it is parked.
@@ -57,9 +57,9 @@ pub(crate) enum Blocked {
 }
 
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(super) struct Failure {
     pub(super) kind: FailureKind,
-    pub(crate) text: FailureText,
+    pub(super) text: FailureText,
     /// The class of the database error behind it.
     pub(super) cause: Option<ErrorClass>,
     /// Whether it is a schema error that the connection's cached statements do not explain.

@@ -316,7 +316,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         self.members.len() == 1
     }
 
-    pub(crate) fn first_message(&self) -> &Message<'a> {
+    pub(super) fn first_message(&self) -> &Message<'a> {
         &self.members[0].message
     }
 

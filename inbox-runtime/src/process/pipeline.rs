@@ -14,7 +14,7 @@ use super::connection::Connection;
 use super::failure::Abort;
 use super::group::{Group, Lookahead, Outcomes};
 use super::outcome::{Cause, Finished, Retry};
-use super::recover::{Recovery, recover, resume};
+use super::recover::{Excuse, recover, resume};
 use super::stages::{after_steps, claim, commit, fence, handle, skip, starts};
 use super::steps::run_steps;
 use super::{blocking, error_type};
@@ -70,7 +70,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     mut group: Group<'_, Db>,
     lookahead: &mut dyn Lookahead,
-    recovery: &mut dyn Recovery<Db>,
+    excuse: Excuse<'_>,
 ) -> Outcomes {
     let (span, mut error) = (group.span(conn.cx), None);
     // The messages of a group that loses its leases run alone next time.
@@ -99,7 +99,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
             // Recovery can take long, and other workers could run the next group meanwhile.
             conn.claimed_ahead = None;
             lookahead.cancel();
-            let outcome = recover(conn, &mut group, abort, recovery).boxed().await;
+            let outcome = recover(conn, &mut group, abort, excuse).boxed().await;
             if has_blocked && outcome.is_err_and(|it| !matches!(it.cause, Cause::Failed { .. })) {
                 // If this fails, the next run that blocks is counted.
                 let _ = blocking::count_if_lost(conn, &mut group).boxed().await;

@@ -2,16 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use async_trait::async_trait;
-
 use super::state::Breaker;
-use crate::db::{DeadLetterReason, InboxDatabase, Session};
-use crate::log_limit::log_limited;
-use crate::process::{
-    Action, Blocked, Cause, Connection, Failure, Fault, Group, Outcome, Recorder, Recovery, Retry,
-};
+use crate::db::DeadLetterReason::{AttemptsExhausted, Undecodable};
+use crate::process::{Action, Cause, Fault, Retry};
 
-/// A breaker as one pass sees it. As a [`Recovery`], it acts like the [`Recorder`] unless the message is a probe.
+/// A breaker as one pass sees it.
 #[derive(Clone, Copy)]
 pub(in crate::dispatch) enum Guard<'b> {
     /// There is no breaker, or it does not apply to this job.
@@ -34,67 +29,28 @@ impl<'b> Guard<'b> {
         matches!(self, Self::Closed(breaker) if !breaker.is_closed())
     }
 
+    /// Returns the retry that replaces `action` if the message is a probe, and the deploy may have caused its failure.
+    pub(in crate::dispatch) fn excuse(self, action: Action) -> Option<Retry> {
+        match action {
+            Action::CountAttempt { retry_after, .. } => self.postpone_probe(retry_after),
+            Action::DeadLetter(Undecodable | AttemptsExhausted)
+            | Action::Retry(Fault::Schema)
+            | Action::Postpone(Fault::Schema) => self.postpone_probe(None),
+            // A rejection is deliberate, and the other failures cost no attempt anyway.
+            _ => None,
+        }
+    }
+
     /// Returns the retry that replaces the failure of a probe, or `None` for any other message.
-    pub(in crate::dispatch) fn excuse(self, retry_after: Option<Duration>) -> Option<Retry> {
+    pub(in crate::dispatch) fn postpone_probe(
+        self,
+        retry_after: Option<Duration>,
+    ) -> Option<Retry> {
         let Self::Probe(breaker) = self else {
             return None;
         };
         let delay = breaker.probe_delay(Instant::now());
         let retry = Retry::new(Cause::Postponed(Fault::Deploy));
         Some(retry.after(delay.max(retry_after.unwrap_or_default())))
-    }
-}
-
-#[async_trait]
-impl<Db: InboxDatabase> Recovery<Db> for Guard<'_> {
-    async fn failed(
-        &mut self,
-        conn: &mut Connection<'_, Db>,
-        group: &mut Group<'_, Db>,
-        action: Action,
-        failure: &Failure,
-    ) -> Outcome {
-        let excuse = match action {
-            Action::CountAttempt { retry_after, .. } => self.excuse(retry_after),
-            Action::DeadLetter(DeadLetterReason::Undecodable)
-            | Action::Retry(Fault::Schema)
-            | Action::Postpone(Fault::Schema) => self.excuse(None),
-            // A rejection is deliberate, and the other failures cost no attempt anyway.
-            _ => None,
-        };
-        let Some(retry) = excuse else {
-            return Recorder.failed(conn, group, action, failure).await;
-        };
-        log_limited!(
-            warn,
-            group.first_message().spec.map(|spec| spec.name),
-            failure = failure.text.as_str(),
-            "the probe failed; no attempt is counted"
-        );
-        Err(retry)
-    }
-
-    async fn blocked(
-        &mut self,
-        conn: &mut Connection<'_, Db>,
-        group: &mut Group<'_, Db>,
-        why: Blocked,
-        session: Session<Db>,
-    ) -> Outcome {
-        if let (Blocked::Undecodable(_) | Blocked::Exhausted, Some(retry)) =
-            (&why, self.excuse(None))
-        {
-            conn.roll_back(session).await;
-            return Err(retry);
-        }
-        Recorder.blocked(conn, group, why, session).await
-    }
-
-    async fn collision(
-        &mut self,
-        conn: &mut Connection<'_, Db>,
-        group: &mut Group<'_, Db>,
-    ) -> Outcome {
-        Recorder.collision(conn, group).await
     }
 }

@@ -17,7 +17,8 @@ use self::state::{Admission, Breaker, Probe};
 use super::job::{Job, Status};
 use super::wait::{DeliveryFacts, Wait, in_memory};
 use crate::backoff::PERSISTENT_AFTER;
-use crate::db::{DeadLetterReason, InboxDatabase};
+use crate::db::{DeadLetterReason, FailureText, InboxDatabase};
+use crate::log_limit::log_limited;
 use crate::process::{Cause, Fault, Finished, Invalid, Outcome, TransformError};
 use crate::routing::{Route, Subscriber, Target};
 use crate::settings::CircuitBreaker;
@@ -115,7 +116,7 @@ impl<Db: InboxDatabase> Breakers<Db> {
             }
             // A duplicate shows that routing works, and nothing about the handler.
             Ok(Finished::Duplicate) if job.target.id().is_some() => self.record_routed(job, now),
-            Err(Cause::Postponed(Fault::Deploy)) => return explain(job, breaker),
+            Err(Cause::Postponed(Fault::Deploy)) => return record_failed_probe(job, breaker),
             _ if is_permanent_failure(job, cause) => return record_failure(job, breaker, now),
             _ => {}
         }
@@ -275,6 +276,17 @@ fn record_failure<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker, now: Inst
         consumer = consumer(job),
         source = job.route.source,
         "the circuit breaker is open, because {cause}; messages wait until one succeeds. {remedy}"
+    );
+}
+
+fn record_failed_probe<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker) {
+    explain(job, breaker);
+    log_limited!(
+        warn,
+        consumer(job),
+        consumer = consumer(job),
+        failure = job.history.last_error.as_ref().map(FailureText::as_str),
+        "the probe failed; no attempt is counted"
     );
 }
 

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use inbox_core::__internal::ErrorClass;
 
-use super::policy::{Action, Facts, decide};
-use super::recovery::Recovery;
+use super::policy::{Action, Excuse, Facts, decide};
 use super::{attempt, dead_letter, in_doubt};
 use crate::backoff;
 use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase};
@@ -26,7 +25,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     failure: &Failure,
-    recovery: &mut dyn Recovery<Db>,
+    excuse: Excuse<'_>,
 ) -> Outcome {
     tracing::debug!(failure = failure.text.as_str(), "rolled back");
     in_doubt::raise(group);
@@ -46,7 +45,10 @@ pub(super) async fn failed<Db: InboxDatabase>(
         _ => {
             let action = decide(facts(group, failure));
             group.members[0].message.history.last_error = Some(failure.text.clone());
-            recovery.failed(conn, group, action, failure).await
+            match excuse(action) {
+                Some(retry) => Err(retry),
+                None => apply(conn, group, action, &failure.text).await,
+            }
         }
     }
 }
@@ -93,7 +95,7 @@ fn facts<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Facts {
 }
 
 /// Carries out the policy's decision about a single message.
-pub(super) async fn apply<Db: InboxDatabase>(
+async fn apply<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     action: Action,

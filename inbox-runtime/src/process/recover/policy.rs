@@ -6,10 +6,13 @@ use inbox_core::__internal::ErrorClass;
 
 use crate::db::DeadLetterReason;
 use crate::process::failure::{Class, FailureKind, classify};
-use crate::process::outcome::Fault;
+use crate::process::outcome::{Fault, Retry};
 
 /// Keeps a postponed message from running in a busy loop.
 const MIN_REQUESTED_DELAY: Duration = Duration::from_millis(100);
+
+/// Lets the caller replace the action for a message that has failed alone with a retry that costs no attempt.
+pub(crate) type Excuse<'a> = &'a (dyn Fn(Action) -> Option<Retry> + Sync);
 
 /// The facts about a message that failed alone in its transaction.
 #[derive(Debug, Clone, Copy)]
