@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use inbox_runtime::Envelope;
 use inbox_runtime::admin::{
-    AuditEntry, BlockedKey, CatchUp, ConsumerState, ConsumerStatus, DeadLetterCause,
-    DeadLetterEntry, DeadLetterReason, MessageCounts, Partition, ProcessState, ProcessedEntry,
-    Status, TableStats, Unfinished, WaitingDetails, WaitingEntry, WaitingState,
+    AuditEntry, BlockedKey, ConsumerState, ConsumerStatus, DeadLetterCause, DeadLetterEntry,
+    DeadLetterReason, MessageCounts, Partition, ProcessState, ProcessedEntry, Status, TableStats,
+    Unfinished, WaitingDetails, WaitingEntry, WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
 use serde::Serialize;
@@ -73,7 +73,6 @@ pub(super) fn consumers(status: &Status) -> Table {
             ("median", handler_time(consumer.median)),
             ("p99", handler_time(consumer.p99)),
             ("busy", busy(consumer)),
-            ("catch-up", catch_up(status, consumer.catch_up)),
             ("errors/h", if_any(errors, Number)),
         ]
     });
@@ -170,16 +169,6 @@ pub(super) fn busy(consumer: &ConsumerStatus) -> Cell {
     consumer
         .utilization
         .map_or(Empty, |share| Figure(format!("{:.0}%", share * 100.0)))
-}
-
-pub(super) fn catch_up(status: &Status, estimate: CatchUp) -> Cell {
-    match estimate {
-        CatchUp::CaughtUp => Cell::text("caught up"),
-        CatchUp::Unknown => Cell::text("unknown"),
-        CatchUp::In(time) => Cell::text(format!("in {}", format::span(time))),
-        CatchUp::NotCatchingUp => warning(status, "not catching up"),
-        other => Cell::debug(other),
-    }
 }
 
 fn has_source_down(alerts: &[Alert]) -> bool {

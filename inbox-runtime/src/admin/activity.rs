@@ -9,7 +9,7 @@ use super::{Admin, AdminError, Role};
 use crate::db::{InboxDatabase, RowCounts, Timestamped};
 use crate::observe::{AlertKind, LastError};
 use crate::reports::documents::{MessageCounts, ProcessReport, elapsed};
-use crate::reports::estimate::{CatchUp, Trends};
+use crate::reports::estimate::Trends;
 use crate::reports::fleet::{Fleet, Queue};
 use crate::reports::history::{Bucket, Resolution};
 use crate::settings::Subscription;
@@ -69,8 +69,6 @@ pub struct ConsumerStatus {
     pub utilization: Option<f64>,
     /// The handlers of the running processes, the busiest first.
     pub handlers: Vec<HandlerStatus>,
-    /// The estimated time until the backlog is gone.
-    pub catch_up: CatchUp,
     /// The latest failure in any process that reported in the last hour.
     pub last_error: Option<LastError>,
     /// The sources and message types that the consumer takes.
@@ -180,7 +178,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 consumer.load(is_paused),
                 trends.swap_remove(name).unwrap_or_default(),
             );
-            // An old count under a new time would look like a backlog that has stopped moving.
+            // An old count does not show that the backlog has lasted until now.
             let observed_at = if consumer.stored.due > 0 {
                 counts.counted_at
             } else {
@@ -223,7 +221,6 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 p99: times.percentile(99),
                 utilization: consumer.utilization(),
                 handlers: HandlerStatus::all_of(consumer),
-                catch_up: trend.catch_up(),
                 last_error: own.filter_map(|it| it.last_error.clone()).max(),
                 subscriptions: subscriptions(name, reports, now),
                 sources: consumer.sources.keys().cloned().collect(),

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use super::handlers::HandlerStatus;
 use crate::db::OutboxSize;
 use crate::observe::{AlertKind, Histogram};
-use crate::reports::estimate::{CatchUp, Trend};
+use crate::reports::estimate::Trend;
 use crate::reports::fleet::{Consumer, Fleet, Reader};
 use crate::reports::history::Bucket;
 use crate::wording::{latency, number, span};
@@ -39,11 +39,6 @@ pub(super) fn explain_behind(
         true => format!("{} of work", span(backlog.wait())),
         false => "none finished recently".to_owned(),
     };
-    let outlook = match trend.catch_up() {
-        CatchUp::In(time) => format!(", catching up in {}", span(time)),
-        CatchUp::NotCatchingUp => ", not catching up".to_owned(),
-        CatchUp::CaughtUp | CatchUp::Unknown => String::new(),
-    };
     let cause = match source.and_then(|source| bottleneck(fleet, source)) {
         Some((other, slow)) if other != name => {
             format!(
@@ -53,9 +48,7 @@ pub(super) fn explain_behind(
         }
         _ => format!("it {}", describe(name, consumer, since, hour)),
     };
-    Some(format!(
-        "{count} messages {place} ({work}{outlook}); {cause}"
-    ))
+    Some(format!("{count} messages {place} ({work}); {cause}"))
 }
 
 /// Returns the inline consumer that sets a source's pace: one that has stopped, or else the busiest.

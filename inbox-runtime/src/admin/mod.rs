@@ -63,7 +63,6 @@ pub use crate::db::{
 };
 pub use crate::observe::{IgnoredMessages, LastError};
 pub use crate::reports::documents::MessageCounts;
-pub use crate::reports::estimate::CatchUp;
 pub use crate::settings::Subscription;
 #[doc(inline)]
 pub use inbox_core::__internal::InvalidDocument;

@@ -7,9 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
-use super::{
-    Admin, AdminError, CatchUp, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats,
-};
+use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats};
 use crate::db::{ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
 use crate::observe::{Alert, AlertKind, IgnoredMessages};
 use crate::reports::documents::{ProcessReport, TablesReport};
@@ -193,17 +191,6 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             consumer.oldest = facts.oldest(name);
             if consumer.state == ConsumerState::Running && facts.overdue(name).is_some() {
                 consumer.state = ConsumerState::Overdue;
-            }
-            // Messages that wait for a retry are no backlog, so a consumer can have none because every message fails.
-            let is_stuck = consumer.oldest > Some(Duration::ZERO)
-                && alerts.iter().any(|it| {
-                    matches!(
-                        it.kind,
-                        AlertKind::Overdue | AlertKind::Failing | AlertKind::SchemaMismatch
-                    ) && it.subject.consumer.as_ref() == Some(name)
-                });
-            if is_stuck && consumer.catch_up == CatchUp::CaughtUp {
-                consumer.catch_up = CatchUp::NotCatchingUp;
             }
         }
         let is_reported = |name: &String| {

@@ -132,7 +132,6 @@ struct State {
     entries: Slab<Entry>,
     sightings: Sightings,
     last_arrival: Option<Instant>,
-    settled: u64,
 }
 
 /// The messages that this process holds for one handler, or for no handler.
@@ -186,11 +185,6 @@ impl HeldMessages {
     /// Returns the time since the last message arrived, if one has.
     pub(crate) fn idle_for(&self) -> Option<Duration> {
         self.lock().last_arrival.map(|at| at.elapsed())
-    }
-
-    /// Returns the number of deliveries from sources that have left, whatever their outcome.
-    pub(crate) fn settled(&self) -> u64 {
-        self.lock().settled
     }
 
     /// Returns each message, and the latest time at which it is known to be unfinished.
@@ -285,7 +279,6 @@ impl Drop for HeldMessage {
     fn drop(&mut self) {
         let state = &mut *self.all.lock();
         let mut entry = state.entries.remove(self.index);
-        state.settled += u64::from(!matches!(self.origin, Origin::Row(_)));
         if self.is_finished {
             for sighting in &mut state.sightings {
                 sighting.take_if(|it| it.entry.id == entry.id);

@@ -168,12 +168,6 @@ impl Monitor {
         handlers.map(|(name, counters)| (name.as_str(), &**counters))
     }
 
-    /// Like [`handlers`](Self::handlers), with the counters of messages without a handler under an empty name.
-    pub(crate) fn handlers_and_unrouted(&self) -> impl Iterator<Item = (&str, &Counters)> {
-        self.handlers()
-            .chain(self.0.unrouted.iter().map(|it| ("", &**it)))
-    }
-
     /// Exports these figures for `lifetime`. Afterward they are unknown, or a process that has lost the database would
     /// hold up the maximum over all processes.
     pub(crate) fn set_backlog_stats(
@@ -241,7 +235,8 @@ impl Monitor {
     /// Describes the messages that this process holds for each consumer. Those without a handler have an empty name.
     pub(crate) fn held(&self, threshold: Duration) -> IndexMap<&str, HeldReport> {
         let mut consumers = IndexMap::<_, Vec<_>>::new();
-        for (name, counters) in self.handlers_and_unrouted() {
+        let unrouted = self.0.unrouted.iter().map(|it| ("", &**it));
+        for (name, counters) in self.handlers().chain(unrouted) {
             let handler = counters.alerts.subject().handler.as_deref();
             consumers
                 .entry(name)

@@ -101,9 +101,6 @@ pub(crate) struct ConsumerReport {
     pub(crate) processed_per_second: f64,
     /// Also counts duplicates and dead letters.
     pub(crate) finished_per_second: f64,
-    pub(crate) dead_per_second: f64,
-    /// The deliveries from sources that were acked or nacked, even if they were only stored or parked.
-    pub(crate) settled_per_second: f64,
     pub(crate) handler_times: Histogram,
     /// The handlers that were active, by their [name and place](crate::observe::Subject::handler).
     pub(crate) handlers: IndexMap<String, HandlerReport>,

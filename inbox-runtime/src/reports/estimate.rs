@@ -1,7 +1,6 @@
 //! Estimates whether a consumer keeps up. Nothing here reads a clock or the database.
 //!
-//! A consumer is *behind* while its backlog divided by its throughput stays above a limit. The time to *catch up* uses
-//! the net change of the backlog instead, because new messages keep arriving.
+//! A consumer is *behind* while its backlog divided by its throughput stays above a limit.
 
 use std::time::{Duration, SystemTime};
 
@@ -24,29 +23,8 @@ pub(super) const MIN_RATE: f64 = 1.0 / 60.0;
 /// The most that an idle source can count without having work: transaction markers, or retries that wait in memory.
 const MAX_IDLE_COUNT: u64 = 1_000;
 
-/// A backlog that shrinks this many times more slowly than messages finish is only fluctuating.
-const MAX_SLOWDOWN: u32 = 20;
-
 /// How long an alert's start is remembered while the backlog is unknown, as during a deploy.
 const MAX_INTERRUPTION: Duration = Duration::from_mins(10);
-
-/// The estimated time until a consumer's backlog is gone, at the rate at which it has recently been shrinking.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-#[non_exhaustive]
-#[serde(rename_all = "snake_case", tag = "state", content = "seconds")]
-pub enum CatchUp {
-    /// Nothing is waiting, or only a few seconds of work.
-    CaughtUp,
-    /// The backlog is unknown, or has not been observed for long enough.
-    #[default]
-    Unknown,
-    /// The backlog will be gone in about this time.
-    #[serde(rename = "catching_up", with = "crate::serde_time")]
-    In(Duration),
-    /// The backlog is not shrinking, or by less than 5% of the throughput. Only processed messages and duplicates
-    /// count, and not those that leave the backlog to wait for a retry or as dead letters.
-    NotCatchingUp,
-}
 
 /// A place where a consumer's messages wait: a source, or the database.
 #[derive(Debug, Clone, Copy, Default)]
@@ -74,7 +52,8 @@ impl Backlog {
     pub(crate) fn wait(&self) -> Duration {
         match self.count {
             Some(count) if !self.is_idle || count > MAX_IDLE_COUNT => {
-                seconds(count as f64 / self.per_second.max(MIN_RATE))
+                let seconds = count as f64 / self.per_second.max(MIN_RATE);
+                Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
             }
             _ => Duration::ZERO,
         }
@@ -93,11 +72,6 @@ pub(crate) struct Load {
     is_undelivered: bool,
     /// The longest wait. Backlogs drain at the same time, so their waits do not add up.
     wait: Duration,
-    /// The dead letters per second. They shrink the backlog, but that is not catching up.
-    dead_per_second: f64,
-    /// The messages per second that leave the backlog for good. With a missing column, a queue drains quickly although
-    /// this is zero, because every message is parked.
-    progress_per_second: Option<f64>,
     /// `None` if the consumer is paused or not running. Those states have their own alerts.
     limits: Option<Limits>,
 }
@@ -118,8 +92,6 @@ impl Load {
             is_capped: due.count >= Some(OutboxSize::MAX_COUNT),
             is_undelivered: sources.iter().any(Backlog::is_undelivered),
             wait: all().map(wait).max().unwrap_or_default(),
-            dead_per_second: 0.0,
-            progress_per_second: None,
             limits,
         }
     }
@@ -127,16 +99,6 @@ impl Load {
     /// Adds the running messages from the database. They do not lengthen the wait, because they may be long jobs.
     pub(super) const fn with_running(mut self, running: u64) -> Self {
         self.known = self.known.saturating_add(running);
-        self
-    }
-
-    pub(super) const fn with_dead_letters(mut self, per_second: f64) -> Self {
-        self.dead_per_second = per_second;
-        self
-    }
-
-    pub(super) const fn with_progress(mut self, per_second: f64) -> Self {
-        self.progress_per_second = Some(per_second);
         self
     }
 
@@ -187,8 +149,7 @@ impl Report for Trends {
 #[serde(default)]
 pub(crate) struct Trend {
     load: Load,
-    /// The backlog during the last window, oldest first.
-    samples: Vec<(SystemTime, u64)>,
+    observed_at: Option<SystemTime>,
     /// The first and the latest time at which the load was excessive.
     excess: Option<(SystemTime, SystemTime)>,
     /// Whether the excess has outlasted its tolerance.
@@ -200,24 +161,7 @@ pub(crate) struct Trend {
 impl Trend {
     pub(crate) fn observe(&mut self, now: SystemTime, load: Load) {
         let window = load.limits.unwrap_or_default().window;
-        // A count that appears or disappears is not a change of the backlog, and a burst is not a steady inflow.
-        if load.unknown != self.load.unknown || self.load.is_capped || self.load.is_normal() {
-            self.samples.clear();
-        }
-        // What arrived while no process was running says nothing about the current pace.
-        self.samples
-            .retain(|(at, _)| *at < now && elapsed(*at, now) / 2 < window);
-        let outside = self
-            .samples
-            .partition_point(|(at, _)| elapsed(*at, now) >= window);
-        self.samples.drain(..outside.saturating_sub(1));
-        self.samples.push((now, load.known));
-        self.load = load;
-        self.track_excess(now, window);
-    }
-
-    fn track_excess(&mut self, now: SystemTime, window: Duration) {
-        let load = self.load;
+        (self.load, self.observed_at) = (load, Some(now));
         let memory = match (load.is_excessive(), self.is_sustained) {
             (false, false) => Duration::ZERO,
             (false, true)
@@ -247,11 +191,11 @@ impl Trend {
 
     /// Returns when the consumer fell behind, or `None` if it is not behind.
     pub(crate) fn behind_since(&self) -> Option<SystemTime> {
-        let ((since, latest), (now, _)) = (self.excess?, self.samples.last()?);
+        let ((since, latest), now) = (self.excess?, self.observed_at?);
         let lasts = self
             .load
             .aftermath()
-            .is_some_and(|time| elapsed(latest, *now) < time);
+            .is_some_and(|time| elapsed(latest, now) < time);
         (self.is_sustained && lasts && !self.has_drained).then_some(since)
     }
 
@@ -262,50 +206,7 @@ impl Trend {
             oldest,
             due: self.load.due,
             total: is_known.then_some(self.load.known),
-            catch_up_seconds: match self.catch_up() {
-                CatchUp::CaughtUp => Some(0.0),
-                CatchUp::Unknown => None,
-                CatchUp::In(time) => Some(time.as_secs_f64()),
-                CatchUp::NotCatchingUp => Some(f64::INFINITY),
-            },
             is_behind: (is_known || is_behind).then_some(is_behind),
         }
     }
-
-    pub(crate) fn catch_up(&self) -> CatchUp {
-        let load = self.load;
-        let window = match load.limits {
-            None if !load.wait.is_zero() => return CatchUp::NotCatchingUp,
-            Some(limits) if !load.is_normal() && !load.is_capped => limits.window,
-            _ if load.is_partial() => return CatchUp::Unknown,
-            _ => return CatchUp::CaughtUp,
-        };
-        let [(start, before), .., (end, now)] = self.samples[..] else {
-            return CatchUp::Unknown;
-        };
-        let observed = elapsed(start, end);
-        let dead = load.dead_per_second * observed.as_secs_f64();
-        // The rate is an average over the window, even if all of its messages finished in a shorter observation.
-        let progress = load
-            .progress_per_second
-            .map_or(f64::INFINITY, |it| it * observed.max(window).as_secs_f64());
-        let drained = (before.saturating_sub(now) as f64 - dead)
-            .min(progress)
-            .max(0.0);
-        let estimate = seconds(observed.as_secs_f64() * now as f64 / drained);
-        if observed < window / 4 {
-            // Samples that are close together may come from the same report.
-            CatchUp::Unknown
-        } else if estimate / MAX_SLOWDOWN > load.wait {
-            CatchUp::NotCatchingUp
-        } else if load.is_partial() {
-            CatchUp::Unknown
-        } else {
-            CatchUp::In(estimate)
-        }
-    }
-}
-
-fn seconds(seconds: f64) -> Duration {
-    Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }

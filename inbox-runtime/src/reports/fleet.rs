@@ -88,34 +88,19 @@ impl Consumer<'_> {
     pub(crate) fn load(&self, is_paused: bool) -> Load {
         let limits = self.running.iter().map(|(process, _)| process.limits).min();
         let unknown = (!self.is_reported).then(Backlog::default);
-        let sources = Vec::from_iter(self.sources.values().copied().chain(unknown));
-        // A message that reached no handler may have been meant for this consumer.
-        let with_unrouted = |figure: fn(&ConsumerReport) -> f64| {
-            let unrouted = self
-                .running
-                .iter()
-                .filter_map(|(it, _)| it.consumers.get(""));
-            unrouted.fold(self.sum(figure), |sum, it| sum + figure(it))
-        };
-        // A source's backlog also has the types that this consumer does not take.
-        let leaving: f64 = sources.iter().map(|it| it.per_second).sum();
-        let of_others = (leaving - with_unrouted(|it| it.settled_per_second)).max(0.0);
-        let succeeding = self.sum(|it| it.finished_per_second - it.dead_per_second);
         // Until the first of several long jobs ends, there is no rate. Each busy worker is making progress, however.
         let min_rate = self.busy_workers() * MIN_RATE;
         let floored = |it: Backlog| Backlog {
             per_second: it.per_second.max(min_rate),
             ..it
         };
-        let sources = Vec::from_iter(sources.into_iter().map(floored));
+        let sources = Vec::from_iter(self.sources.values().copied().chain(unknown).map(floored));
         Load::new(
             &sources,
             floored(self.in_database()),
             limits.filter(|_| !is_paused),
         )
         .with_running(self.stored.running)
-        .with_dead_letters(with_unrouted(|it| it.dead_per_second))
-        .with_progress(succeeding + of_others)
     }
 
     /// Returns the mean number of its workers that were busy during the last window.

@@ -12,8 +12,6 @@ use crate::observe::{Activity, Counts, HeldReport, Monitor};
 pub(super) struct Snapshot {
     pub(super) uptime: Duration,
     consumers: IndexMap<String, (MessageCounts, Activity)>,
-    /// The deliveries that each consumer has settled.
-    settled: IndexMap<String, u64>,
     /// The totals of each consumer's handlers.
     handlers: IndexMap<String, IndexMap<String, HandlerReport>>,
     /// Each source's settled deliveries, and its report without a rate.
@@ -45,13 +43,8 @@ impl Snapshot {
                 (received.saturating_sub(unsettled), report),
             )
         });
-        let mut settled = IndexMap::new();
-        for (consumer, counters) in monitor.handlers_and_unrouted() {
-            *settled.entry(consumer.to_owned()).or_default() += counters.held.settled();
-        }
         Self {
             uptime,
-            settled,
             consumers: consumers.collect(),
             handlers: handler_totals(monitor),
             sources: sources.collect(),
@@ -66,8 +59,6 @@ impl Snapshot {
         let reports = self.consumers.iter().map(|(name, (counts, activity))| {
             let (counted, before) = earlier.consumers.get(name).cloned().unwrap_or_default();
             let new = counts.since(counted);
-            let [settled, settled_before] =
-                [self, earlier].map(|it| it.settled.get(name).copied().unwrap_or_default());
             let report = ConsumerReport {
                 totals: Totals {
                     counts: *counts,
@@ -76,8 +67,6 @@ impl Snapshot {
                 processed_per_second: self.rate(earlier, new.processed),
                 finished_per_second: self
                     .rate(earlier, new.processed + new.duplicates + new.dead_letters),
-                dead_per_second: self.rate(earlier, new.dead_letters),
-                settled_per_second: self.rate(earlier, settled.saturating_sub(settled_before)),
                 handler_times: activity.handler_times.since(&before.handler_times),
                 handlers: self.handlers_since(earlier, name),
                 utilization: activity.utilization_since(&before),

@@ -72,7 +72,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
                 (actions(has_open_breaker(status)))
             }
             (alerts(request, status, |_| true))
-            (figures(status, &consumer))
+            (figures(&consumer))
             (links)
             @if let Some(error) = &consumer.last_error {
                 h2 { "Last error " span.note { (whole(&Cell::Time(error.at))) } }
@@ -94,14 +94,13 @@ fn whole(value: &Cell) -> Markup {
     cell(value, &value.to_text())
 }
 
-fn figures(status: &Status, consumer: &ConsumerStatus) -> Markup {
+fn figures(consumer: &ConsumerStatus) -> Markup {
     let figures = [
         ("oldest message", tables::oldest(consumer)),
         (
             "backlog",
             tables::backlog(consumer.backlog, consumer.is_backlog_partial),
         ),
-        ("catch-up", tables::catch_up(status, consumer.catch_up)),
         (
             "processed per second",
             tables::throughput(consumer.per_second, consumer.processes),
@@ -113,7 +112,7 @@ fn figures(status: &Status, consumer: &ConsumerStatus) -> Markup {
     html! {
         div.tiles {
             @for (label, value) in figures {
-                div.tile.bad[matches!(value, Cell::State(_, false))] { strong { (value.to_text()) } " " (label) }
+                div.tile { strong { (value.to_text()) } " " (label) }
                 @if label == "backlog" && consumer.blocked > 0 {
                     div.tile { strong { (Cell::Count(consumer.blocked).to_text()) } " blocked" }
                 }

@@ -50,7 +50,6 @@ catalog! {
     OLDEST "inbox.consumer.oldest" in Seconds "Age of the consumer's oldest unfinished message.";
     DUE "inbox.consumer.due" "Due messages in the database.";
     BACKLOG "inbox.consumer.backlog" "Messages in the consumer's sources, prefetched, due or running.";
-    CATCH_UP "inbox.consumer.catch_up" in Seconds "Estimated time until the backlog is gone. Infinite if it is not shrinking.";
     BEHIND "inbox.consumer.behind" "1 if the consumer is behind.";
     DEAD_LETTERS "inbox.dead_letters" "Dead letters that have not been replayed or discarded.";
     WAITING "inbox.waiting.messages" "Messages waiting in the database.";

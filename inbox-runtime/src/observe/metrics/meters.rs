@@ -143,7 +143,6 @@ pub(crate) struct BacklogStats {
     pub(crate) oldest: Option<Duration>,
     pub(crate) due: Option<u64>,
     pub(crate) total: Option<u64>,
-    pub(crate) catch_up_seconds: Option<f64>,
     pub(crate) is_behind: Option<bool>,
 }
 
@@ -159,7 +158,6 @@ pub(crate) fn record_consumer(
         (m::OLDEST, backlog.oldest.map(|it| it.as_secs_f64())),
         (m::DUE, backlog.due.map(|it| it as f64)),
         (m::BACKLOG, backlog.total.map(|it| it as f64)),
-        (m::CATCH_UP, backlog.catch_up_seconds),
         (m::BEHIND, backlog.is_behind.map(f64::from)),
     ] {
         gauge(metric, &[(CONSUMER, name)]).set(value.unwrap_or(UNKNOWN));

@@ -1,6 +1,5 @@
 use std::time::UNIX_EPOCH;
 
-use super::CatchUp::{CaughtUp, In, NotCatchingUp, Unknown};
 use super::*;
 
 const LIMITS: Option<Limits> = Some(Limits {
@@ -38,23 +37,21 @@ fn stored(source: Backlog, due: Backlog) -> Load {
     Load::new(&[source], due, LIMITS)
 }
 
-/// Observes a load every five seconds. Returns the second since which it is behind, and the estimate.
-fn after(seconds: u64, load: impl Fn(u64) -> Load) -> (Option<u64>, CatchUp) {
+/// Observes a load every five seconds. Returns the second since which it is behind.
+fn after(seconds: u64, load: impl Fn(u64) -> Load) -> Option<u64> {
     let mut trend = Trend::default();
     for second in (0..=seconds).step_by(5) {
         trend.observe(UNIX_EPOCH + Duration::from_secs(second), load(second));
         trend = serde_json::from_value(serde_json::to_value(trend).unwrap()).unwrap();
     }
-    assert!(trend.samples.len() <= 13);
-    let since = trend
+    trend
         .behind_since()
-        .map(|it| elapsed(UNIX_EPOCH, it).as_secs());
-    (since, trend.catch_up())
+        .map(|it| elapsed(UNIX_EPOCH, it).as_secs())
 }
 
 #[test]
 fn a_steady_backlog_is_judged_by_the_time_that_it_takes() {
-    let (behind, healthy) = ((Some(0), NotCatchingUp), (None, CaughtUp));
+    let (behind, healthy) = (Some(0), None);
     let (slow, fast, cap) = (busy(20_000, 2.0), busy(2_000, 1e3), OutboxSize::MAX_COUNT);
     for (case, load, expected) in [
         ("empty", inline(idle(0)), healthy),
@@ -75,28 +72,24 @@ fn a_steady_backlog_is_judged_by_the_time_that_it_takes() {
             }),
             healthy,
         ),
-        ("one long job", inline(busy(1, 0.0)), (None, NotCatchingUp)),
+        ("one long job", inline(busy(1, 0.0)), healthy),
         ("slow", inline(slow), behind),
         ("stuck", inline(busy(48, 0.0)), behind),
         ("not delivered", inline(idle(20_000)), behind),
         ("slow to store", stored(slow, fast), behind),
         ("slow to handle", stored(fast, slow), behind),
-        ("unknown", inline(UNKNOWN), (None, Unknown)),
-        ("partly unknown", stored(UNKNOWN, fast), (None, Unknown)),
+        ("unknown", inline(UNKNOWN), healthy),
+        ("partly unknown", stored(UNKNOWN, fast), healthy),
         ("enough is known", stored(UNKNOWN, slow), behind),
-        ("capped", stored(fast, busy(cap, 1e3)), (None, Unknown)),
-        (
-            "capped, slow",
-            stored(fast, busy(cap, 2.0)),
-            (Some(0), Unknown),
-        ),
-        ("paused", Load::new(&[], slow, None), (None, NotCatchingUp)),
+        ("capped", stored(fast, busy(cap, 1e3)), healthy),
+        ("capped, slow", stored(fast, busy(cap, 2.0)), behind),
+        ("paused", Load::new(&[], slow, None), healthy),
     ] {
         assert_eq!(after(120, |_| load), expected, "{case}");
     }
-    assert_eq!(after(300, |_| stored(fast, busy(cap, 1e3))).0, Some(0));
+    assert_eq!(after(300, |_| stored(fast, busy(cap, 1e3))), Some(0));
     assert_eq!(
-        [295, 300].map(|end| after(end, |_| inline(idle(1))).0),
+        [295, 300].map(|end| after(end, |_| inline(idle(1)))),
         [None, Some(0)],
         "a stuck partition"
     );
@@ -105,28 +98,15 @@ fn a_steady_backlog_is_judged_by_the_time_that_it_takes() {
 }
 
 #[test]
-fn catching_up_uses_the_net_drain() {
+fn a_backlog_is_behind_after_one_window_even_if_it_shrinks() {
     let shrinking = |second| inline(busy(20_000 - second, 10.0));
-    assert_eq!(after(5, shrinking), (None, Unknown));
-    assert_eq!(after(55, shrinking), (None, In(seconds(19_945.0))));
-    assert_eq!(after(60, shrinking), (Some(0), In(seconds(19_940.0))));
-    let growing = |second| inline(busy(20_000 + second, 10.0));
-    assert_eq!(after(60, growing), (Some(0), NotCatchingUp));
-}
-
-#[test]
-fn only_successes_count_as_catching_up() {
-    let losing =
-        |dead| move |second| inline(busy(20_000 - second * 10, 10.0)).with_dead_letters(dead);
-    assert_eq!(after(60, losing(0.0)).1, In(seconds(1_940.0)));
-    assert_eq!(after(60, losing(5.0)).1, In(seconds(3_880.0)));
-    assert_eq!(after(60, losing(10.0)).1, NotCatchingUp);
+    assert_eq!([55, 60].map(|end| after(end, shrinking)), [None, Some(0)]);
 }
 
 #[test]
 fn long_jobs_are_a_backlog_but_are_not_behind() {
     let load = inline(idle(0)).with_running(20);
-    assert_eq!((load.backlog(), after(600, |_| load).0), (Some(20), None));
+    assert_eq!((load.backlog(), after(600, |_| load)), (Some(20), None));
 }
 
 #[test]
@@ -136,8 +116,7 @@ fn a_burst_after_idleness_is_not_behind() {
         None => inline(idle(0)),
         Some(age) => inline(busy(29_000 - age * 100, age.min(60) as f64 / 0.6)),
     };
-    assert!((0..300).all(|end| after(end, burst).0.is_none()));
-    assert_eq!(after(120, burst).1, In(seconds(270.0)));
+    assert!((0..300).all(|end| after(end, burst).is_none()));
 }
 
 #[test]
@@ -154,27 +133,9 @@ fn the_alert_clears_with_the_backlog_and_keeps_its_start_through_an_interruption
             false => inline(busy(20_000, 2.0)),
         };
         let is_unknown = other.limits.is_some() && other.is_partial();
-        assert_eq!(after(100, load).0.is_some(), is_unknown, "{case}");
-        assert_eq!(after(end + 60, load).0, Some(since), "{case}");
+        assert_eq!(after(100, load).is_some(), is_unknown, "{case}");
+        assert_eq!(after(end + 60, load), Some(since), "{case}");
     }
-}
-
-#[test]
-fn the_growth_during_downtime_does_not_hide_that_it_is_catching_up() {
-    let mut trend = Trend::default();
-    for (second, count) in [(0, 500), (3_600, 2_200), (3_620, 2_000)] {
-        trend.observe(
-            UNIX_EPOCH + Duration::from_secs(second),
-            inline(busy(count, 10.0)),
-        );
-    }
-    assert_eq!(trend.catch_up(), In(seconds(200.0)));
-}
-
-#[test]
-fn a_dip_of_one_message_is_not_catching_up() {
-    let load = |second| inline(busy(20_000 - second / 60, 2.0));
-    assert_eq!(after(60, load).1, NotCatchingUp);
 }
 
 #[test]
@@ -182,20 +143,20 @@ fn a_short_window_without_a_finished_message_is_not_a_stall() {
     let window = Duration::from_secs(2);
     let limits = LIMITS.map(|it| Limits { window, ..it });
     let load = |_| Load::new(&[busy(30, 0.0)], busy(0, 0.0), limits);
-    assert_eq!(after(10, load).0, None);
+    assert_eq!(after(10, load), None);
 }
 
 #[test]
 fn the_alert_lasts_until_the_messages_that_waited_too_long_are_gone() {
     let burst = |second| inline(busy(620 - second, 1.0));
-    assert!((60..605).all(|end| after(end, burst).0 == Some(0)));
-    assert_eq!(after(615, burst).0, None);
+    assert!((60..605).all(|end| after(end, burst) == Some(0)));
+    assert_eq!(after(615, burst), None);
     let restarting = |second| match second {
         ..100 => burst(second),
         100..110 => inline(idle(0)),
         _ => inline(UNKNOWN),
     };
-    assert_eq!(after(110, restarting).0, None);
+    assert_eq!(after(110, restarting), None);
     let settling = |second: u64| inline(busy(620_u64.saturating_sub(second).max(100), 1.0));
-    assert_eq!(after(630, settling).0, None);
+    assert_eq!(after(630, settling), None);
 }

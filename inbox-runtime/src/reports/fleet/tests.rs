@@ -3,7 +3,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::json;
 
 use super::*;
-use crate::reports::estimate::{CatchUp, Trend};
+use crate::reports::estimate::Trend;
 
 fn at(second: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(second)
@@ -85,32 +85,6 @@ fn a_source_is_idle_only_if_it_could_take_more() {
         report.alerts = serde_json::from_value(alerts).unwrap();
         assert_eq!(readers(&reports, at(0))[0].is_idle(), is_idle, "{case}");
     }
-}
-
-#[test]
-fn a_queue_that_drains_into_parked_rows_is_not_catching_up() {
-    // Of the queue's 100 messages per second, the consumer takes `settled`, and processes `finished`.
-    let is_catching_up = |settled, finished| {
-        let mut trend = Trend::default();
-        for second in [0, 30, 60] {
-            let mut row = report(
-                second,
-                "billing",
-                "orders",
-                "`a` on x:1",
-                90_000 - second * 100,
-            );
-            row.report.limits.window = Duration::from_mins(1);
-            let own = &mut row.report.consumers["billing"];
-            (own.settled_per_second, own.finished_per_second) = (settled, finished);
-            let load =
-                Fleet::new(&[row], &IndexMap::new(), at(second)).consumers["billing"].load(false);
-            trend.observe(at(second), load);
-        }
-        matches!(trend.catch_up(), CatchUp::In(_))
-    };
-    assert!(is_catching_up(100.0, 100.0) && is_catching_up(1.0, 1.0));
-    assert!(!is_catching_up(100.0, 0.0));
 }
 
 #[test]

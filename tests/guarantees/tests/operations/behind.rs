@@ -11,7 +11,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database_tiered,
     order,
 };
-use inbox_runtime::admin::{Admin, CatchUp, ConsumerState, Period, Role, Status};
+use inbox_runtime::admin::{Admin, ConsumerState, Period, Role, Status};
 use inbox_runtime::brokers::rabbitmq::QueueKind;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::monitor::AlertKind::Behind;
@@ -62,7 +62,6 @@ async fn until_caught_up<Db: InboxDatabase>(admin: &Admin<Db, impl Role>) {
     })
     .await;
     assert!(!status.alerts.has(Behind), "{status:?}");
-    assert_eq!(status.consumers["billing"].catch_up, CatchUp::CaughtUp);
 }
 
 #[inbox_handler(consumer = "billing")]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_guarantees::alerts::{AlertsExt as _, until_cleared, until_listed, until_raised};
 use inbox_guarantees::{BuilderExt as _, EventLog, OrderPlaced, TestDatabase as _, order};
-use inbox_runtime::admin::{CatchUp, ProcessState};
+use inbox_runtime::admin::ProcessState;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, MessageId, SourceConfig, Tx, inbox_handler};
 use sqlx::Postgres;
@@ -57,7 +57,6 @@ async fn a_process_adopts_the_alerts_of_its_consumers_and_the_outbox_and_never_r
 
     let status = Box::pin(sandbox.admin().await.status()).await.unwrap();
     assert!(status.alerts.text().contains("secret"));
-    assert_ne!(status.consumers["billing"].catch_up, CatchUp::CaughtUp);
     assert!(
         !status
             .processes
