@@ -31,7 +31,7 @@ FROM {outbox} AS taken
 WHERE next_attempt_at <= statement_timestamp() AND {since} {except}
     -- A row with a later version's status may have a due time too. COALESCE keeps the scan on the index of due times.
     AND COALESCE(status, '') IN ('scheduled', 'waiting')
-ORDER BY next_attempt_at {direction} LIMIT {limit};
+ORDER BY next_attempt_at LIMIT {limit};
 
 -- name: take_blocked
 -- Reads the first messages of a blocked ordering key. One statement joins this for up to 64 keys with UNION ALL.

@@ -88,7 +88,7 @@ pub(crate) use tables::erase::Erasable;
 pub use tables::filter::{DeadLetterState, Filter};
 pub(crate) use tables::namespace::{create_namespace, read_namespace};
 pub(crate) use tables::outbox::{
-    OutboxKind, OutboxMessage, OutboxPoll, OutboxPosition, OutboxRows, PublishOutcome,
+    DueFilter, OutboxKind, OutboxMessage, OutboxPoll, OutboxPosition, OutboxRows, PublishOutcome,
     ResendPosition, Round,
 };
 pub use tables::outbox::{OutboxSize, OutboxState, ResendReport};

@@ -8,6 +8,7 @@ use std::time::Duration;
 use indexmap::IndexMap;
 
 use super::outcome::Attempt;
+use super::rests::Rests;
 use crate::db::{FullPolls, OutboxMessage, ResendPosition};
 
 pub(super) struct Resends {
@@ -46,12 +47,22 @@ impl Resends {
     }
 
     /// Moves to the first resent message that a round has read, or ends the sweep if there is none.
-    pub(super) fn record_read(&mut self, messages: &[OutboxMessage], took: Duration) {
+    ///
+    /// A sweep reads a destination that gets no retry now only once, for the first attempts among its messages.
+    pub(super) fn record_read(
+        &mut self,
+        messages: &[OutboxMessage],
+        rests: &Rests,
+        took: Duration,
+    ) {
         let (Some(sweep), false) = (&mut self.sweep, self.is_stalled) else {
             return;
         };
-        if let Some(first) = messages.iter().find(|message| message.is_resent()) {
+        let resent = || messages.iter().filter(|message| message.is_resent());
+        if let Some(first) = resent().next() {
             sweep.row = first.row;
+            let destinations = resent().map(|message| &message.destination);
+            self.skip(destinations.filter(|name| rests.is_closed(name)));
         } else {
             self.sweep = None;
             self.pauses.record(took);
@@ -59,10 +70,14 @@ impl Resends {
     }
 
     /// Leaves these destinations to the next sweep.
-    pub(super) fn skip(&mut self, mut destinations: Vec<String>) {
-        if let Some(sweep) = &mut self.sweep {
-            destinations.retain(|name| !sweep.skipped.contains(name));
-            sweep.skipped.append(&mut destinations);
+    fn skip<'d>(&mut self, destinations: impl Iterator<Item = &'d String>) {
+        let Some(sweep) = &mut self.sweep else {
+            return;
+        };
+        for name in destinations {
+            if !sweep.skipped.contains(name) {
+                sweep.skipped.push(name.clone());
+            }
         }
     }
 
@@ -77,6 +92,6 @@ impl Resends {
             *destinations.entry(&message.destination).or_default() |= result.is_ok();
         }
         destinations.retain(|_, has_confirmed| !*has_confirmed);
-        self.skip(destinations.into_keys().cloned().collect());
+        self.skip(destinations.into_keys());
     }
 }

@@ -1,11 +1,13 @@
-//! Decides when a relay sends less to a failing destination. Each relay does so from its own results.
+//! Rations the retries of a failing destination. Each relay does so from its own results.
 //!
-//! - A destination whose failures fill a round *rests*: its retries are not read, so that they do not crowd out others.
-//! - A destination that has rejected several messages and confirmed none gets only one message, a *probe*, after each
+//! - A destination whose retries fail in a full round *rests*: they are not read, so that they do not crowd out others.
+//! - A destination that has rejected several messages and confirmed none gets only one retry, a *probe*, after each
 //!   rest. RabbitMQ rejects a message if one of its queues is full, but still delivers it to the others, so each retry
 //!   is another copy for them.
+//!
+//! A first attempt is no copy, so it never waits for a rest. It does not prolong one either, or steady traffic would
+//! keep the retries waiting forever.
 
-use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
@@ -23,7 +25,7 @@ const SEVERAL: usize = 3;
 /// Rejections are forgotten this long after the last one, for example because an operator has redirected the rows.
 const FORGET_AFTER: Duration = Duration::from_mins(1);
 
-/// The maximum number of probes that a round looks for, because each takes its own queries.
+/// The maximum number of probes that a round looks for, because each takes its own query.
 const MAX_PROBES: usize = 16;
 
 #[derive(Default)]
@@ -43,12 +45,14 @@ struct Rejections {
 }
 
 impl Rests {
-    /// Makes the destinations rest that failed most of their attempts in a full round.
+    /// Makes the destinations rest that had more failed retries than confirmations in a full round.
     pub(super) fn rest_failing(&mut self, tried: &[Attempt]) {
         let mut balances = HashMap::<&str, i32>::new();
         for (message, result) in tried {
-            *balances.entry(&message.destination).or_default() +=
-                if result.is_ok() { 1 } else { -1 };
+            *balances.entry(&message.destination).or_default() += match result {
+                Ok(()) => 1,
+                Err(_) => -i32::from(message.is_retry()),
+            };
         }
         balances.retain(|_, balance| *balance < 0);
         balances.into_keys().for_each(|name| self.rest(name));
@@ -56,9 +60,9 @@ impl Rests {
 
     /// Starts, continues or ends the probing of a destination after one call.
     pub(super) fn record_call(&mut self, destination: &str, tried: &[Attempt]) {
-        let now = Instant::now();
+        let (now, was_probed) = (Instant::now(), self.is_probed(destination));
         if tried.iter().any(|(_, result)| result.is_ok()) {
-            if self.is_probed(destination) {
+            if was_probed {
                 self.due.push(now);
             }
             self.rejecting.remove(destination);
@@ -78,7 +82,8 @@ impl Rests {
                 known.rows.insert(message.row);
             }
         }
-        if self.is_probed(destination) {
+        let has_retry = tried.iter().any(|(message, _)| message.is_retry());
+        if self.is_probed(destination) && (has_retry || !was_probed) {
             self.rest(destination);
         }
     }
@@ -102,40 +107,34 @@ impl Rests {
         std::mem::take(&mut self.due)
     }
 
-    /// Returns the destinations that the scan for due messages leaves out.
-    pub(super) fn skipped(&self) -> impl Iterator<Item = &String> {
-        self.resting.keys().chain(self.probed(false))
+    /// Returns the destinations whose retries the scan for due messages leaves out.
+    pub(super) fn rationed(&self) -> Vec<String> {
+        self.resting.keys().chain(self.rested()).cloned().collect()
     }
 
-    /// Returns the destinations that get no message now.
-    pub(super) fn closed(&self) -> Vec<String> {
-        self.probed(true).cloned().collect()
+    /// Returns `true` if the destination gets no retry now.
+    pub(super) fn is_closed(&self, destination: &str) -> bool {
+        self.is_probed(destination) && self.resting.contains_key(destination)
     }
 
-    /// Returns destinations that may get a probe. The choice is random, because some may have no due message.
+    /// Returns destinations that may get a probe. The choice is random, because some may have no due retry.
     pub(super) fn to_probe(&self) -> Vec<String> {
-        fastrand::choose_multiple(self.probed(false).cloned(), MAX_PROBES)
+        fastrand::choose_multiple(self.rested().cloned(), MAX_PROBES)
     }
 
-    /// Removes and returns the messages that a destination must not get now. A probe is the newest of the least tried.
-    pub(super) fn hold_back(
-        &self,
-        destination: &str,
-        messages: &mut Vec<OutboxMessage>,
-    ) -> Vec<OutboxMessage> {
-        if !self.is_probed(destination) {
-            return Vec::new();
+    /// Removes the retries that a destination must not get now. They stay due. The probe is the least tried.
+    pub(super) fn hold_back(&self, destination: &str, messages: &mut Vec<OutboxMessage>) {
+        if self.is_probed(destination) {
+            messages.sort_by_key(|message| message.attempts);
+            let first_attempts = messages.partition_point(|message| !message.is_retry());
+            messages.truncate(first_attempts + usize::from(!self.is_closed(destination)));
         }
-        messages.sort_by_key(|message| (message.attempts, Reverse(message.row)));
-        let allowed = usize::from(!self.resting.contains_key(destination));
-        messages.split_off(allowed.min(messages.len()))
     }
 
-    fn probed(&self, is_resting: bool) -> impl Iterator<Item = &String> {
+    /// Returns the probed destinations whose rest is over.
+    fn rested(&self) -> impl Iterator<Item = &String> {
         let names = self.rejecting.keys();
-        names.filter(move |name| {
-            self.is_probed(name) && self.resting.contains_key(*name) == is_resting
-        })
+        names.filter(|name| self.is_probed(name) && !self.resting.contains_key(*name))
     }
 
     fn is_probed(&self, destination: &str) -> bool {

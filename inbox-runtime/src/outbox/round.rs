@@ -88,11 +88,9 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         session: &mut Session<Db>,
     ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
         self.relay.sender.rests.expire();
-        self.resends.skip(self.relay.sender.rests.closed());
-        let probed = self.relay.sender.to_probe();
-        let (from, skipped) = (self.cursor.position, self.relay.sender.skipped());
+        let (from, filter) = (self.cursor.position, self.relay.sender.due_filter());
         let pause = self.empty_scans.time_left();
-        if self.has_due && !skipped.is_empty() && !pause.is_zero() {
+        if self.has_due && !filter.is_empty() && !pause.is_zero() {
             self.schedule.record_due(Instant::now() + pause);
             self.has_due = false;
         }
@@ -108,14 +106,15 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let mut rows = session
             .outbox()
             .for_relay(self.relay.sender.has_publisher());
-        let reading = rows.take(from, with_due, &skipped, &probed, resends);
+        let reading = rows.take(from, with_due.then_some(&filter), resends);
         let taken = with_timeout(STATEMENT_LIMIT, "reading the outbox", reading).await;
         // An error ends the sweep too, so that a scan that times out cannot stop the new messages.
         let read = taken.as_ref().map_or(&[][..], |(_, messages)| messages);
-        self.resends.record_read(read, began.elapsed());
+        self.resends
+            .record_read(read, &self.relay.sender.rests, began.elapsed());
         let (round, messages) = taken?;
         let is_due = |message: &OutboxMessage| message.kind == OutboxKind::Due;
-        if with_due && !skipped.is_empty() && !messages.iter().any(is_due) {
+        if with_due && !filter.is_empty() && !messages.iter().any(is_due) {
             self.empty_scans.record(began.elapsed());
         }
         Ok((round, messages))

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::outcome::Attempt;
 use super::rests::Rests;
-use crate::db::OutboxMessage;
+use crate::db::{DueFilter, OutboxMessage};
 use crate::observe::{Traces, record_error};
 use crate::task::spawn;
 
@@ -46,15 +46,6 @@ pub(super) struct SendReport {
     pub(super) postponed: Vec<(i64, Duration)>,
     /// The local messages whose turn has come. They are delivered when the round is recorded.
     pub(super) local: Vec<OutboxMessage>,
-}
-
-impl SendReport {
-    /// Leaves a message to a later round. This moves a new one out of the way of those behind it. Any other stays due.
-    fn defer(&mut self, message: &OutboxMessage) {
-        if message.is_new() {
-            self.postponed.push((message.row, Duration::ZERO));
-        }
-    }
 }
 
 /// Dropping it aborts its calls, and their messages are sent again.
@@ -133,7 +124,10 @@ impl Sender {
                 } else if self.is_late(&first.destination) && !first.is_new() {
                     sent.postponed.push((first.row, ROUND_TIMEOUT));
                 } else if self.is_late(&first.destination) || !first.is_loaded || !may_start {
-                    sent.defer(&first);
+                    // This moves a new message out of the way of those behind it. Any other stays due.
+                    if first.is_new() {
+                        sent.postponed.push((first.row, Duration::ZERO));
+                    }
                 } else if calls
                     .iter()
                     .any(|call| call.destination == first.destination)
@@ -149,9 +143,7 @@ impl Sender {
                 }
             }
             for (destination, mut messages) in batches {
-                for held in self.rests.hold_back(&destination, &mut messages) {
-                    sent.defer(&held);
-                }
+                self.rests.hold_back(&destination, &mut messages);
                 if messages.is_empty() {
                     continue;
                 }
@@ -230,17 +222,15 @@ impl Sender {
         tried
     }
 
-    /// Returns the destinations whose due messages a round must not read, because they would crowd out the others.
-    pub(super) fn skipped(&self) -> Vec<String> {
-        let late = self.late.iter().map(|call| &call.destination);
-        late.chain(self.rests.skipped()).cloned().collect()
-    }
-
-    /// Returns the skipped destinations for which a round reads one due message.
-    pub(super) fn to_probe(&self) -> Vec<String> {
-        let mut destinations = self.rests.to_probe();
-        destinations.retain(|name| !self.is_late(name));
-        destinations
+    /// Returns the due messages that a round must not read, because they would crowd out the others.
+    pub(super) fn due_filter(&self) -> DueFilter {
+        let mut probed = self.rests.to_probe();
+        probed.retain(|name| !self.is_late(name));
+        DueFilter {
+            skipped: Vec::from_iter(self.late.iter().map(|call| call.destination.clone())),
+            rationed: self.rests.rationed(),
+            probed,
+        }
     }
 
     /// Returns `true` if nothing can be sent until a late call returns.

@@ -97,7 +97,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) cursor: Cursor,
     pub(super) resends: Resends,
     full_polls: FullPolls,
-    /// Limits the scans that find nothing but the due messages of skipped destinations, which they have to pass.
+    /// Limits the scans that find nothing but the due messages that their filter leaves out, which they have to pass.
     pub(super) empty_scans: FullPolls,
     measure_at: Instant,
     health: TaskHealth,

@@ -13,7 +13,7 @@ use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::memory::MemoryBroker;
 use crate::config::builder::InboxBuilder;
-use crate::db::{InboxDatabase, OutboxPosition, PublishOutcome, Session};
+use crate::db::{DueFilter, InboxDatabase, OutboxPosition, PublishOutcome, Session};
 use crate::observe::Monitor;
 
 /// An inbox for tests, with an in-memory broker and a simulated clock.
@@ -239,9 +239,12 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
             or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.session_config)).await);
         or_panic(session.begin(&cx.begin).await);
         let from = OutboxPosition::default();
-        while let (round, mut messages) =
-            or_panic(session.outbox().take(from, true, &[], &[], None).await)
-            && !messages.is_empty()
+        while let (round, mut messages) = or_panic(
+            session
+                .outbox()
+                .take(from, Some(&DueFilter::default()), None)
+                .await,
+        ) && !messages.is_empty()
         {
             let loaded = messages
                 .iter()

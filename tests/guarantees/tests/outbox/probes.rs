@@ -1,5 +1,7 @@
-//! A destination that rejects everything gets one message at a time, because some of its subscribers may get each copy.
+//! A destination that rejects everything gets one retry at a time, because some of its subscribers may get each copy.
+//! First attempts do not wait.
 
+use std::ops::Range;
 use std::time::Instant;
 
 use inbox_guarantees::rabbitmq::TestQueue;
@@ -12,8 +14,8 @@ use inbox_runtime::outbox::Publish as _;
 use lapin::options::QueueBindOptions;
 use lapin::types::{AMQPValue, FieldTable};
 
-use crate::post::Fault;
-use crate::producer::Producer;
+use crate::post::{Fault, Post};
+use crate::producer::{Producer, SECOND};
 
 /// Returns 20 messages without a key, and two for each of ten keys.
 fn names() -> Vec<String> {
@@ -21,16 +23,19 @@ fn names() -> Vec<String> {
     (0..20).map(|n| format!("x{n}")).chain(keyed).collect()
 }
 
+/// Returns messages without a key.
+fn numbered(numbers: Range<u32>) -> Vec<String> {
+    numbers.map(|n| format!("x{n}")).collect()
+}
+
+fn tries(post: &Post, names: &[String]) -> usize {
+    names.iter().map(|it| post.tries(it)).sum()
+}
+
 /// Waits for three probes after `tried` tries, and asserts that the relay has rested before each.
-async fn assert_probed<Db: TestDatabase>(producer: &Producer<Db>, tried: usize, began: Instant) {
-    let tries = || {
-        names()
-            .iter()
-            .map(|it| producer.post.tries(it))
-            .sum::<usize>()
-    };
-    eventually("three probes", || async { tries() >= tried + 3 }).await;
-    let (probes, rests) = (tries() - tried, began.elapsed().as_secs());
+async fn assert_probed(post: &Post, names: &[String], tried: usize, began: Instant) {
+    eventually("three probes", || async { tries(post, names) >= tried + 3 }).await;
+    let (probes, rests) = (tries(post, names) - tried, began.elapsed().as_secs());
     assert!(
         probes as u64 <= rests,
         "{probes} copies after {rests} rests"
@@ -44,7 +49,7 @@ on_each_database_tiered!(
         producer.post.fail(|_| Some(Fault::Refused));
         producer.publish(&names()).await;
         let running = producer.relay().start().await;
-        assert_probed(&producer, 30, began).await;
+        assert_probed(&producer.post, &names(), 30, began).await;
         assert!(names().iter().all(|it| producer.post.tries(it) <= 2));
 
         producer.post.recover();
@@ -53,24 +58,60 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_new_message_is_the_next_probe() {
+    async fn an_acceptable_message_among_rejected_ones_is_sent() {
         let producer = Producer::<Db>::new().await;
-        producer
-            .post
-            .fail(|name| name.starts_with('x').then_some(Fault::Refused));
-        // Their turns would take longer than a test waits.
-        let rejected = Vec::from_iter((0..200).map(|n| format!("x{n}")));
-        producer.publish(&rejected).await;
+        let post = &producer.post;
+        post.fail(|name| name.starts_with('x').then_some(Fault::Refused));
+        producer.publish(&numbered(0..3)).await;
         let running = producer.relay().start().await;
-        eventually("the first probe", || async {
-            rejected.iter().any(|it| producer.post.tries(it) > 1)
+        producer.until_rows(3, "attempts > 0").await;
+
+        // As probes, those on either side would take longer than a test waits.
+        let acceptable = vec!["a-1".to_owned(), "a-2".to_owned()];
+        let all = [numbered(3..100), acceptable.clone(), numbered(100..200)];
+        producer.publish(&all.concat()).await;
+        post.expect(&acceptable).await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_scheduled_and_resent_messages_get_one_attempt_without_a_probe() {
+        let producer = Producer::<Db>::new().await;
+        let (post, outbox) = (&producer.post, producer.outbox().await);
+        producer.publish(&numbered(0..100)).await;
+        let running = producer.relay().start().await;
+        producer.until_rows(100, "status = 'sent'").await;
+        post.fail(|_| Some(Fault::Refused));
+        let began = Instant::now();
+        producer.publish(&numbered(100..103)).await;
+        producer.until_rows(3, "attempts > 0").await;
+
+        producer.publish(&numbered(103..200)).await;
+        let mut tx = producer.sandbox.pool.begin().await.unwrap();
+        for name in numbered(200..300) {
+            let scheduled = tx.publish("events", &name).delay(SECOND / 10);
+            scheduled.await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        outbox.resend(&Filter::new(), drop).await.unwrap();
+        producer.until_rows(300, "attempts > 0").await;
+        assert_probed(post, &numbered(0..300), 100 + 300, began).await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stream_of_rejected_messages_does_not_put_off_the_probe() {
+        let producer = Producer::<Db>::new().await;
+        let post = &producer.post;
+        post.fail(|name| name.starts_with('x').then_some(Fault::Refused));
+        post.fail_first_tries(|_| Some(Fault::Refused));
+        producer.publish(&["a", "b", "c"]).await;
+        let running = producer.relay().start().await;
+        eventually("a retry is confirmed", || async {
+            producer.publish(&["x"]).await;
+            !post.names().is_empty()
         })
         .await;
-        let untried = Vec::from_iter((200..400).map(|n| format!("x{n}")));
-        producer.publish(&untried).await;
-        producer.until_rows(400, "status = 'waiting'").await;
-        producer.publish(&["a-1", "a-2"]).await;
-        producer.post.expect(&["a-1", "a-2"]).await;
         running.stop().await;
     }
 
@@ -83,7 +124,7 @@ on_each_database_tiered!(
         producer.post.fail(|_| Some(Fault::Refused));
         let (outbox, began) = (producer.outbox().await, Instant::now());
         outbox.resend(&Filter::new(), drop).await.unwrap();
-        assert_probed(&producer, 40 + 30, began).await;
+        assert_probed(&producer.post, &names(), 40 + 30, began).await;
 
         producer.post.recover();
         producer.until_rows(40, "status = 'sent'").await;

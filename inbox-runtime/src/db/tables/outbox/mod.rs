@@ -23,4 +23,4 @@ pub use resend::ResendReport;
 pub(crate) use rows::OutboxRows;
 pub use rows::OutboxState;
 pub(in crate::db) use rows::RELAY_LOCK;
-pub(crate) use take::{OutboxKind, OutboxMessage, ResendPosition, Round};
+pub(crate) use take::{DueFilter, OutboxKind, OutboxMessage, ResendPosition, Round};

@@ -31,6 +31,29 @@ const SMALL: usize = BYTES / ROWS;
 /// The maximum number of resent messages in a round. New messages share their calls, so those must stay short.
 const RESENT_ROWS: usize = 512;
 
+/// A local destination is not affected by the broker's destination of the same name.
+const IS_LOCAL: &str = "is_local = 1";
+
+/// Only the retries of messages for the broker are rationed.
+const IS_NEVER_RATIONED: &str = "is_local = 1 OR attempts = 0";
+
+/// The destinations at the broker whose due messages a round does not read in full.
+#[derive(Debug, Default)]
+pub(crate) struct DueFilter {
+    /// The round reads none of their messages.
+    pub(crate) skipped: Vec<String>,
+    /// The round reads their first attempts, but not their retries.
+    pub(crate) rationed: Vec<String>,
+    /// The rationed destinations for which it reads one retry.
+    pub(crate) probed: Vec<String>,
+}
+
+impl DueFilter {
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.skipped.is_empty() && self.rationed.is_empty()
+    }
+}
+
 /// Where the scan for resent messages starts, and which destinations it skips.
 #[derive(Debug, Default)]
 pub(crate) struct ResendPosition {
@@ -96,6 +119,11 @@ impl OutboxMessage {
 
     pub(crate) const fn is_new(&self) -> bool {
         matches!(self.kind, OutboxKind::New)
+    }
+
+    /// Returns `true` if an attempt to send it has failed. A resend starts with a first attempt again.
+    pub(crate) const fn is_retry(&self) -> bool {
+        self.attempts > 0
     }
 
     pub(crate) const fn is_resent(&self) -> bool {
@@ -181,22 +209,19 @@ impl Round {
 }
 
 impl<Db: Dialect> OutboxRows<'_, Db> {
-    /// Reads the oldest pending messages and, if `with_due` is set, the scheduled and failed ones that are due. For
-    /// each ordering key, it returns the next messages in order. Resent messages come last.
+    /// Reads the oldest pending messages and, if `due` is set, the scheduled and failed ones that are due. For each
+    /// ordering key, it returns the next messages in order. Resent messages come last.
     ///
-    /// Due messages for the `skipped` destinations are not read, except one for each that is `probed`. New ones are
-    /// read, because they must block their keys.
+    /// New messages are read even for a skipped destination, because they must block their keys.
     pub(crate) async fn take(
         &mut self,
         from: OutboxPosition,
-        with_due: bool,
-        skipped: &[String],
-        probed: &[String],
+        due: Option<&DueFilter>,
         resends: Option<&ResendPosition>,
     ) -> sqlx::Result<(Round, Vec<OutboxMessage>)> {
         let mut round = Round::default();
-        if with_due {
-            self.take_due(from.due, skipped, probed, &mut round).await?;
+        if let Some(filter) = due {
+            self.take_due(from.due, filter, &mut round).await?;
         }
         self.take_pending(from.pending, &mut round).await?;
         if let Some(from) = resends {
@@ -212,7 +237,6 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             &Db::sql(self.statements).take_pending,
             "",
             self.scope,
-            "ASC",
             ROWS,
         ));
         let messages = self
@@ -233,23 +257,26 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     async fn take_due(
         &mut self,
         from: Position,
-        skipped: &[String],
-        probed: &[String],
+        filter: &DueFilter,
         round: &mut Round,
     ) -> sqlx::Result<()> {
         let sql = Db::sql(self.statements);
         let mut queued = BTreeSet::new();
-        let except = format!("{} {}", self.scope, except(skipped));
-        let due = Query::<Db>::new(fill(
-            &sql.take_due,
-            &from.since::<Db>(),
-            &except,
-            "ASC",
-            ROWS,
-        ));
-        let due = skipped.iter().map(String::as_str).fold(due, Query::text);
+        let except = format!(
+            "{} {} {}",
+            self.scope,
+            except(&filter.skipped, 1, IS_LOCAL),
+            except(
+                &filter.rationed,
+                1 + filter.skipped.len(),
+                IS_NEVER_RATIONED
+            ),
+        );
+        let due = Query::<Db>::new(fill(&sql.take_due, &from.since::<Db>(), &except, ROWS));
+        let names = filter.skipped.iter().chain(&filter.rationed);
+        let due = names.map(String::as_str).fold(due, Query::text);
         let mut due = self.read(due.uncached(), OutboxKind::Due, round).await?;
-        for destination in probed {
+        for destination in &filter.probed {
             due.extend(self.read_probe(from, destination).await?);
         }
         for message in due {
@@ -281,27 +308,26 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         Ok(())
     }
 
-    /// Reads the latest due message that was never tried, or else the one that has been due longest. A destination may
-    /// reject only certain messages, and a new one must not wait until a backlog of those has had its turns.
+    /// Reads the destination's retry that has been due longest.
     async fn read_probe(
         &mut self,
         from: Position,
         destination: &str,
     ) -> sqlx::Result<Option<OutboxMessage>> {
         let (select, since) = (&Db::sql(self.statements).take_due, from.since::<Db>());
-        for (condition, direction) in [("AND attempts = 0", "DESC"), ("", "ASC")] {
-            let only = format!("AND is_local = 0 AND destination = $1 {condition}");
-            let first =
-                Query::<Db>::new(fill(select, &since, &only, direction, 1)).text(destination);
-            if let Some(row) = first.uncached().optional(self.conn).await? {
-                return OutboxMessage::read(&row, OutboxKind::Due).map(Some);
-            }
-        }
-        Ok(None)
+        let only = format!("AND destination = $1 AND NOT ({IS_NEVER_RATIONED})");
+        let first = Query::<Db>::new(fill(select, &since, &only, 1)).text(destination);
+        let row = first.uncached().optional(self.conn).await?;
+        row.map(|row| OutboxMessage::read(&row, OutboxKind::Due))
+            .transpose()
     }
 
     async fn take_resent(&mut self, from: &ResendPosition, round: &mut Round) -> sqlx::Result<()> {
-        let start = format!("AND id >= {} {}", from.row, except(&from.skipped));
+        let start = format!(
+            "AND id >= {} {}",
+            from.row,
+            except(&from.skipped, 1, IS_LOCAL)
+        );
         let select = Query::<Db>::new(format!(
             "SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {SMALL} THEN payload END, \
              attempts, {}, length(payload), blocked_key, 1 AS is_ready, tenant, is_local, caused_by, message_id, \
@@ -364,23 +390,23 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     }
 }
 
-/// Returns the condition that skips these destinations at the broker, which must be the statement's parameters.
-fn except(skipped: &[String]) -> String {
-    if skipped.is_empty() {
+/// Returns the condition that skips the rows of these destinations, unless they are `exempt`. The destinations must be
+/// the statement's parameters from number `first` on.
+fn except(destinations: &[String], first: usize, exempt: &str) -> String {
+    if destinations.is_empty() {
         return String::new();
     }
-    let names = list(1..=skipped.len(), |n| format!("${n}"));
-    format!("AND (is_local = 1 OR destination NOT IN ({names}))")
+    let names = list(first..first + destinations.len(), |n| format!("${n}"));
+    format!("AND ({exempt} OR destination NOT IN ({names}))")
 }
 
 /// Fills in the placeholders of `take_pending` or `take_due`.
-fn fill(select: &Template, since: &str, except: &str, direction: &str, limit: usize) -> String {
+fn fill(select: &Template, since: &str, except: &str, limit: usize) -> String {
     let (small, limit) = (SMALL.to_string(), limit.to_string());
     select.fill(&[
         ("small", &small),
         ("limit", &limit),
         ("since", since),
         ("except", except),
-        ("direction", direction),
     ])
 }
