@@ -26,7 +26,7 @@ use crate::settings::RoutingEntry;
 pub struct ConsumerRecord {
     /// The consumer's name.
     pub name: String,
-    /// Every id rule that the consumer has ever started with, in the format of the
+    /// Every id rule that the consumer has started with and may have used, in the format of the
     /// [manifest](crate::InboxBuilder::manifest).
     pub id_rules: Vec<String>,
     /// Whether one of those rules gives messages a tenant.

@@ -49,7 +49,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let (has_relay, has_publisher) = (config.has_relay(), !config.publishers.is_empty());
     let records = ConsumerRecords::new(
         config.routing_table(),
-        std::mem::take(&mut config.accepted_ids),
         &config.settings.retention,
         &config.durability.required(),
         has_publisher,

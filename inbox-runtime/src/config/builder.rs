@@ -806,7 +806,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     ///
     /// With `None`, operators see neither this process nor the deliveries that it holds. Its
     /// [health](crate::monitor::Health) lacks the alerts for overdue messages, backlogs and dead letters, it exports no
-    /// table metrics, and it takes no turns at counting rows. Processing is not affected.
+    /// table metrics, and it takes no turns at counting rows. Processing is not affected, but every change to its
+    /// [id rules](crate::guide::operating#consumer-records) needs an operator.
     ///
     /// # Examples
     ///
@@ -881,37 +882,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Accepts one change to the [id rules](crate::guide::operating#consumer-records) of a consumer that has not used
-    /// them yet, such as the correction of a wrong first guess.
-    ///
-    /// Copy the line from the error of [`build`](Self::build), which offers it if no claim, waiting message, step or
-    /// dead letter has an id of that consumer, and the purge has not set its watermark. `build` checks that again, and
-    /// then replaces the recorded rules, so a rollback is a change too. The fingerprint stands for exactly this change,
-    /// so a line that stays in the code accepts no later one.
-    ///
-    /// Stop the consumer's other processes first, because they would keep using the old rules. `build` fails while one
-    /// of them [reports](Self::report_interval) the consumer, but it cannot see a process that writes no reports, or
-    /// has yet to write its first.
-    ///
-    /// Once the rules have been used, only [an operator](crate::admin::Admin::accept_ids) can accept a change.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.accept_ids("billing", "3fa2c1d0e9b7");
-    /// # }
-    /// ```
-    pub fn accept_ids(
-        mut self,
-        consumer: impl Into<String>,
-        fingerprint: impl Into<String>,
-    ) -> Self {
-        let line = (consumer.into(), fingerprint.into());
-        self.config.accepted_ids.push(line);
-        self
-    }
-
     /// Returns the consumers, their subscriptions and their [id rules](crate::guide::glossary) as text, for a snapshot
     /// test.
     ///
@@ -949,7 +919,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
     /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
     /// are logged as warnings. The database must accept a trial claim, which is rolled back. A valid configuration is
-    /// still rejected if it changes a consumer's id rules, until that change is [accepted](Self::accept_ids).
+    /// still rejected if it changes [id rules](crate::guide::operating#consumer-records) that may be in use, until an
+    /// operator accepts that change.
     ///
     /// # Cancel safety
     ///

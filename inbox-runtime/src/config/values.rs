@@ -47,8 +47,6 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) publishers: Vec<Arc<dyn Publisher>>,
     /// Whether the outbox must belong to the publisher's broker. The test kit sends nothing to it.
     pub(super) checks_broker: bool,
-    /// The consumer and the fingerprint of each call of `accept_ids`.
-    pub(super) accepted_ids: Vec<(String, String)>,
     pub(super) broker_name: Option<String>,
     pub(super) state: StateMap,
     pub(super) repeated_state: Vec<&'static str>,
@@ -93,7 +91,6 @@ impl<Db: InboxDatabase> Config<Db> {
             propagated_headers: Vec::new(),
             publishers: Vec::new(),
             checks_broker: true,
-            accepted_ids: Vec::new(),
             broker_name: None,
             state: StateMap::new(),
             repeated_state: Vec::new(),

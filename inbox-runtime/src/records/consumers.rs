@@ -8,9 +8,9 @@ use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
 use indexmap::IndexMap;
 
-use super::id_rules::{IdChange, Usage};
+use super::id_rules::{IdChange, Rules};
 use super::relay::{DeclaredRelay, subscribe};
-use super::usage::{read_usage, usage};
+use super::usage::replace_unused;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{
@@ -36,9 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The values that this process records for one consumer.
 #[derive(Default)]
 struct Declared {
-    id_rules: BTreeSet<RoutingEntry>,
-    /// The fingerprints of the changes that the builder accepts.
-    accepted: Vec<String>,
+    id_rules: Rules,
     retention: RecordedRetention,
     standbys: Standbys,
     /// Whether the handlers have `created_at`.
@@ -71,7 +69,6 @@ pub(crate) struct ConsumerRecords {
 impl ConsumerRecords {
     pub(crate) fn new(
         table: BTreeSet<RoutingEntry>,
-        accepted_ids: Vec<(String, String)>,
         retention: &Retention,
         standbys: &Standbys,
         has_publisher: bool,
@@ -96,10 +93,6 @@ impl ConsumerRecords {
         for declared in all.values_mut() {
             declared.standbys.clone_from(standbys);
         }
-        for (consumer, fingerprint) in accepted_ids {
-            all.entry(consumer)
-                .and_modify(|it| it.accepted.push(fingerprint));
-        }
         Self {
             by_name: all,
             relay: has_publisher.then(|| DeclaredRelay {
@@ -111,7 +104,7 @@ impl ConsumerRecords {
         }
     }
 
-    /// Writes the records at startup, unless an id rule has changed and nobody has accepted that.
+    /// Writes the records at startup, unless they have other id rules that may be in use, and nobody has accepted that.
     ///
     /// Returns the records as they were before this process wrote them.
     pub(crate) async fn register<Db: InboxDatabase>(
@@ -119,16 +112,23 @@ impl ConsumerRecords {
         cx: &Context<Db>,
     ) -> Result<Vec<ConsumerRow>, NotRegistered> {
         let mut rows = cx.consumer_records().await?;
-        let accepted = self.check_ids(cx, &rows).boxed().await?;
+        self.check_created_at(&rows)?;
+        let changed = Vec::from_iter(self.id_changes(&rows).map(|(row, rules, _)| (row, rules)));
+        if !changed.is_empty() {
+            let refused = replace_unused(cx, &changed).boxed().await;
+            if !refused.is_empty() {
+                return Err(NotRegistered::IdsChanged(refused));
+            }
+            rows = cx.consumer_records().await?;
+        }
         // Relays must know these consumers before this process publishes a message for them.
         subscribe(cx, &self.local, LocalSubscription::replace_options)
             .boxed()
             .await?;
         // Other processes must know about the standbys before this one commits a message.
-        let can_wait = accepted.is_empty()
-            && self.by_name.values().all(|it| it.standbys.is_empty())
+        let can_wait = self.by_name.values().all(|it| it.standbys.is_empty())
             && self.relay.as_ref().is_none_or(|it| it.standbys.is_empty());
-        match self.write(cx, &mut rows, Some(&accepted)).await {
+        match self.write(cx, &mut rows, true).await {
             Ok(()) => self.is_written = true,
             // On SQLite, any long transaction in another process causes this, and it must not prevent startup.
             Err(error) if can_wait && Db::classify(&error) == ErrorClass::Transient => {
@@ -137,7 +137,8 @@ impl ConsumerRecords {
             Err(error) => return Err(error.into()),
         }
         // Another process may have recorded other rules in the meantime.
-        let unwritten = self.check_ids(cx, &rows).boxed().await?;
+        self.check_created_at(&rows)?;
+        let unwritten = Vec::from_iter(self.id_changes(&rows).map(|(.., change)| change));
         if !unwritten.is_empty() {
             return Err(NotRegistered::IdsChanged(unwritten));
         }
@@ -158,28 +159,11 @@ impl ConsumerRecords {
         Ok(rows)
     }
 
-    /// Returns the changes to id rules that the builder accepts, and fails if there are others.
-    async fn check_ids<Db: InboxDatabase>(
-        &self,
-        cx: &Context<Db>,
-        rows: &[ConsumerRow],
-    ) -> Result<Vec<IdChange>, NotRegistered> {
+    fn check_created_at(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
         let untimed = self.untimed(rows);
-        if !untimed.is_empty() {
-            return Err(NotRegistered::Untimed(untimed.into_values().collect()));
-        }
-        let (mut accepted, mut refused) = (Vec::new(), Vec::new());
-        for (row, declared, mut change) in self.id_changes(rows) {
-            change.usage = usage(cx, row).await;
-            if change.usage == Usage::Unused && declared.accepted.contains(&change.of_change) {
-                accepted.push(change);
-            } else {
-                refused.push(change);
-            }
-        }
-        match refused.is_empty() {
-            true => Ok(accepted),
-            false => Err(NotRegistered::IdsChanged(refused)),
+        match untimed.is_empty() {
+            true => Ok(()),
+            false => Err(NotRegistered::Untimed(untimed.into_values().collect())),
         }
     }
 
@@ -244,15 +228,15 @@ impl ConsumerRecords {
         result
     }
 
+    /// Returns the changes in the order of the consumers' names, each with its record and the configured rules.
     fn id_changes<'s>(
         &'s self,
         rows: &'s [ConsumerRow],
-    ) -> Vec<(&'s ConsumerRow, &'s Declared, IdChange)> {
-        let changes = rows.iter().filter_map(|row| {
-            let declared = self.by_name.get(&row.name)?;
-            Some((row, declared, row.id_change(&declared.id_rules)?))
-        });
-        changes.collect()
+    ) -> impl Iterator<Item = (&'s ConsumerRow, &'s Rules, IdChange)> {
+        self.by_name.iter().filter_map(|(name, declared)| {
+            let row = rows.iter().find(|row| row.name == *name)?;
+            Some((row, &declared.id_rules, row.id_change(&declared.id_rules)?))
+        })
     }
 
     /// Refreshes the records until shutdown.
@@ -280,7 +264,7 @@ impl ConsumerRecords {
                 subscribe(&cx, &self.local, LocalSubscription::add_missing)
                     .boxed()
                     .await?;
-                self.write(&cx, &mut rows, None).await?;
+                self.write(&cx, &mut rows, false).await?;
                 let created = self.create_partitions(&cx, &rows).await;
                 cx.record_run(&mut of_partitions, &created);
                 Ok::<_, sqlx::Error>(())
@@ -298,15 +282,12 @@ impl ConsumerRecords {
     }
 
     /// Updates the records that are not up to date. Replaces `rows` with the rows that it read under lock.
-    ///
-    /// At startup, `accepted` has the changes to id rules that the builder accepts.
     async fn write<Db: InboxDatabase>(
         &self,
         cx: &Context<Db>,
         rows: &mut Vec<ConsumerRow>,
-        accepted: Option<&[IdChange]>,
+        is_starting: bool,
     ) -> sqlx::Result<()> {
-        let (is_starting, accepted) = (accepted.is_some(), accepted.unwrap_or_default());
         if let Some(relay) = &self.relay {
             let recorded = relay.write(cx).await?;
             if is_starting {
@@ -317,7 +298,7 @@ impl ConsumerRecords {
             let mut rows = rows.iter();
             rows.any(|row| row.name == *name && declared.merged_into(row) == *row)
         };
-        if accepted.is_empty() && self.by_name.iter().all(is_current) {
+        if self.by_name.iter().all(is_current) {
             return Ok(());
         }
         let _turn = cx.write_permit().await;
@@ -332,13 +313,10 @@ impl ConsumerRecords {
             *rows = table.all().await?;
             for row in &mut *rows {
                 if let Some(declared) = self.by_name.get(&row.name) {
-                    let replacing = declared.replace_id_rules(cx, session.tx(), row, accepted);
-                    let is_new = replacing.boxed().await? || row.has_no_id_rules();
-                    let mut table = session.consumers();
                     table.update(&declared.merged_into(row)).await?;
                     // A process that is already running may have uncommitted claims.
                     if is_starting
-                        && is_new
+                        && row.has_no_id_rules()
                         && let Some(from) = declared.first_partition(row)
                         && table.newest_claim(&row.name).await?.is_none()
                     {
@@ -357,30 +335,6 @@ impl ConsumerRecords {
 }
 
 impl Declared {
-    /// Applies the consumer's accepted change to its locked record. Returns `false` if there is none, or if the record
-    /// or its usage has changed since the check.
-    async fn replace_id_rules<Db: InboxDatabase>(
-        &self,
-        cx: &Context<Db>,
-        conn: &mut Db::Connection,
-        row: &mut ConsumerRow,
-        accepted: &[IdChange],
-    ) -> sqlx::Result<bool> {
-        let is_accepted = |it: &IdChange| accepted.iter().any(|one| one.of_change == it.of_change);
-        let Some(change) = row.id_change(&self.id_rules).filter(is_accepted) else {
-            return Ok(false);
-        };
-        if read_usage::<Db>(conn, cx.session_config.statements(), row).await? != Usage::Unused {
-            return Ok(false);
-        }
-        row.replace_id_rules(&change, &self.id_rules);
-        tracing::info!(
-            consumer = row.name,
-            "replacing id rules that were never used"
-        );
-        Ok(true)
-    }
-
     /// Returns where the partitions of a new consumer begin, if it is to be partitioned.
     fn first_partition(&self, row: &ConsumerRow) -> Option<SystemTime> {
         let oldest = SystemTime::now().checked_sub(self.retention.processed?);

@@ -3,8 +3,8 @@
 //! The record is a JSON array. It holds each rule that has started, and the fingerprint of each change that was
 //! accepted. Items and fields from a later version are preserved, and a rule with such a field is another rule.
 //!
-//! An operator's acceptance keeps the old rules, so that a rollback can start. The builder's acceptance replaces them,
-//! because no message has an id under them.
+//! An operator's acceptance keeps the old rules, so that a rollback can start. Rules that were never used are replaced
+//! instead, as `usage.rs` decides.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -27,23 +27,19 @@ pub(crate) struct IdChange {
     /// Empty if the record cannot be read.
     recorded: Rules,
     configured: Rules,
-    /// The fingerprint for an operator. The record plays no part in it, so it is the same after a restore.
-    of_rules: String,
-    /// The fingerprint for the builder. It includes the record, which keeps it afterward, so it never fits twice.
-    pub(crate) of_change: String,
-    pub(crate) usage: Usage,
+    /// Identifies the configured rules. The record plays no part in it, so it is the same after a restore.
+    fingerprint: String,
+    usage: Usage,
 }
 
-/// Whether the recorded rules are in use. The builder can replace them only if they are `Unused`.
-#[derive(PartialEq, Eq)]
-pub(crate) enum Usage {
+/// The reason why the recorded rules cannot simply be replaced.
+pub(super) enum Usage {
     /// A row has an id of the consumer, or the purge may have removed one.
     Used,
-    /// The check failed with this error.
+    /// They may be in use, for this reason.
     Unknown(String),
-    /// No row has such an id yet, but this process is running the consumer.
+    /// No row has such an id yet, but this process is running them.
     Running(String),
-    Unused,
 }
 
 impl ConsumerRow {
@@ -58,17 +54,15 @@ impl ConsumerRow {
     /// Returns the change that must be accepted before a process with these rules may start.
     pub(crate) fn id_change(&self, configured: &Rules) -> Option<IdChange> {
         let (items, recorded) = (self.items().unwrap_or_default(), self.routing_entries());
-        let of_rules = fingerprint(configured);
-        if items.contains(&acceptance(&of_rules)) {
+        let fingerprint = fingerprint(configured);
+        if items.contains(&acceptance(&fingerprint)) {
             return None;
         }
-        let record = BTreeSet::from_iter(items.iter().map(Value::to_string));
         let mut change = IdChange {
             consumer: self.name.clone(),
             recorded: Rules::new(),
             configured: Rules::new(),
-            of_change: fingerprint(record.iter().chain([&of_rules])),
-            of_rules,
+            fingerprint,
             usage: Usage::Used,
         };
         for entry in configured {
@@ -91,14 +85,13 @@ impl ConsumerRow {
         }
     }
 
-    /// Replaces the recorded rules of a change that the builder has accepted.
+    /// Replaces the recorded rules of a change. No message may have had an id under them.
     pub(crate) fn replace_id_rules(&mut self, change: &IdChange, configured: &Rules) {
         let mut items = self.items().unwrap_or_default();
         let is_replaced = |entry| change.recorded.contains(&entry);
         items.retain(|item| !RoutingEntry::from_record(item).is_some_and(is_replaced));
         // An operator's acceptance would let the replaced rules start again.
         items.retain(|item| item.get("accepted").is_none());
-        items.push(json!({ "replaced": change.of_change }));
         self.id_rules = Value::Array(items).to_string();
         self.append_missing(configured);
     }
@@ -141,8 +134,8 @@ fn acceptance(fingerprint: &str) -> Value {
     json!({ "accepted": fingerprint })
 }
 
-fn fingerprint(lines: impl IntoIterator<Item = impl fmt::Display>) -> String {
-    let lines = String::from_iter(lines.into_iter().map(|line| format!("{line}\n")));
+fn fingerprint(rules: &Rules) -> String {
+    let lines = String::from_iter(rules.iter().map(|rule| format!("{rule}\n")));
     let digest = Sha256::digest(lines);
     let bytes = digest.iter().take(FINGERPRINT_DIGITS / 2);
     let number = bytes.fold(0_u64, |number, byte| number << 8 | u64::from(*byte));
@@ -194,6 +187,10 @@ fn type_of(entry: &RoutingEntry) -> Option<&str> {
 }
 
 impl IdChange {
+    pub(super) fn because(self, usage: Usage) -> Self {
+        Self { usage, ..self }
+    }
+
     /// Names the settings that would keep the recorded ids, if they may have been defaults that nobody wrote down.
     fn remedies(&self) -> BTreeSet<String> {
         let mut remedies = BTreeSet::new();
@@ -228,10 +225,14 @@ impl fmt::Display for IdChange {
                 .iter()
                 .map(RoutingEntry::without_time)
                 .collect();
-        let consequence = if only_adds_time {
-            "a message without a valid `created_at` would be dead-lettered; processed messages stay duplicates"
-        } else {
-            "a message that it has processed would be applied again if it were redelivered"
+        let consequence = match self.usage {
+            _ if only_adds_time => {
+                "a message without a valid `created_at` would be dead-lettered; processed messages stay duplicates"
+            }
+            Usage::Used => {
+                "a message that it has processed would be applied again if it were redelivered"
+            }
+            _ => "a message could be applied once under each of them",
         };
         write!(
             f,
@@ -250,35 +251,23 @@ impl fmt::Display for IdChange {
             write!(f, "\n  {remedy}")?;
         }
         match &self.usage {
-            Usage::Used | Usage::Unused => {}
-            Usage::Unknown(error) => write!(
-                f,
-                "\n  it is unknown whether the recorded rules were used: {error}"
-            )?,
+            Usage::Used => {}
+            Usage::Unknown(why) => write!(f, "\n  the recorded rules may be in use: {why}")?,
             Usage::Running(process) => write!(
                 f,
-                "\n  the process `{process}` is running with the recorded rules; after a crash, it counts as running \
-                 until it has missed three reports, and for at least 30 seconds"
+                "\n  no message has had an id yet, but the process `{process}` is running the recorded rules; stop it \
+                 and start again, and the new rules will replace them. After a crash, it counts as running until it \
+                 has missed three reports, and for at least 30 seconds"
             )?,
         }
-        if let Usage::Running(_) | Usage::Unused = self.usage {
-            write!(
-                f,
-                "\n  no message has an id under the recorded rules yet, so stop every process that has them, and start \
-                 with this line in the builder:\
-                 \n    .accept_ids({consumer:?}, {:?})\
-                 \n  if a process must keep the recorded rules, accept both instead:",
-                self.of_change
-            )?;
-        } else {
-            f.write_str(
-                "\n  either restore the recorded rules, or accept the change and start again:",
-            )?;
-        }
+        let choice = match self.usage {
+            Usage::Running(_) => "only if both versions must run together,",
+            _ => "either restore the recorded rules, or",
+        };
         write!(
             f,
-            "\n    inbox consumers accept-ids {consumer} {}",
-            self.of_rules
+            "\n  {choice} accept the change and start again:\n    inbox consumers accept-ids {consumer} {}",
+            self.fingerprint
         )
     }
 }

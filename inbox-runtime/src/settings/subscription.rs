@@ -140,6 +140,12 @@ impl RoutingEntry {
         Some(entry)
     }
 
+    /// Returns `true` if the entry has an id rule, and this version knows all its parts.
+    pub(crate) fn is_understood(&self) -> bool {
+        let rule = self.id_rule.as_ref();
+        rule.is_some_and(|rule| rule.unknown.is_empty())
+    }
+
     /// Returns `true` if messages get a creation time.
     pub(crate) fn has_created_at(&self) -> bool {
         self.id_rule

@@ -62,7 +62,7 @@ pub use database::{
 pub use environment::environment;
 pub use environment::unique;
 pub use event_log::EventLog;
-pub use id_rules::{accept_ids, with_offered_lines};
+pub use id_rules::accept_ids;
 pub use inbox_conformance::recorded;
 pub use orders::{OrderPlaced, from_orders, order};
 pub use running::{BuilderExt, Running};

@@ -152,7 +152,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         row.optional_time(0)
     }
 
-    /// Returns `true` if a claim, a step, a message or a dead letter has a valid id of the consumer.
+    /// Returns `true` if a claim, an attempt, a step, a message or a dead letter has a valid id of the consumer.
     pub(crate) async fn has_ids(&mut self, row: &ConsumerRow) -> sqlx::Result<bool> {
         let (tables, is_partitioned) = (self.tables, row.partitioned_from.is_some());
         let is_valid =
@@ -161,6 +161,7 @@ impl<'c, Db: Dialect> ConsumerRows<'c, Db> {
         let mut searches = vec![(&tables.processed, "received_at IS NOT NULL")];
         searches.extend(is_partitioned.then_some((&tables.partitioned, "TRUE")));
         searches.extend([
+            (&tables.attempts, "last_failed_at IS NOT NULL"),
             (&tables.steps, "TRUE"),
             (&tables.messages, "message_id IS NOT NULL"),
             (&tables.dead_letters, &is_valid),

@@ -14,7 +14,7 @@ use inbox_guarantees::round_trips::RoundTrips;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
-    order, unique, with_offered_lines,
+    order, unique,
 };
 use inbox_runtime::adapter::{Disposition, QueueDepth};
 use inbox_runtime::admin::Filter;
@@ -1155,9 +1155,7 @@ async fn equal_records_without_an_id_take_effect_once_each_from_the_second_start
 
     let located = SourceConfig::new(topic.source()).message_type(Place::header("x-event"));
     let located = located.id(Place::BrokerId);
-    let refused = builder(located.clone()).build().await.unwrap_err();
-    let accepting = with_offered_lines(builder(located.clone()), &refused);
-    let running = accepting.start().await;
+    let running = builder(located.clone()).start().await;
     let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
     admin.dead_letters().replay_all(&all, drop).await.unwrap();
     sandbox.until_count(3, "ledger").await;

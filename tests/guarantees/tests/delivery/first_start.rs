@@ -1,10 +1,10 @@
-//! The first start reports everything that is wrong with a foreign format, and one line accepts the correction.
+//! The first start reports everything that is wrong with a foreign format, and the correction simply starts.
 
 use std::time::Duration;
 
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill, from_orders,
-    on_each_database, order, with_offered_lines,
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill,
+    from_orders, on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
@@ -27,10 +27,14 @@ async fn refusal<Db: TestDatabase>(builder: InboxBuilder<Db>) -> BuildError {
     builder.build().await.unwrap_err()
 }
 
-/// Adds the line that a start without it offers.
-async fn accepting<Db: TestDatabase>(builder: impl Fn() -> InboxBuilder<Db>) -> InboxBuilder<Db> {
-    with_offered_lines(builder(), &refusal(builder()).await)
+/// Asserts that the start needs the operator's command, and says why.
+async fn assert_refused<Db: TestDatabase>(builder: InboxBuilder<Db>, says: &str) {
+    let refused = refusal(builder).await.to_string();
+    let has_command = refused.contains("inbox consumers accept-ids billing ");
+    assert!(has_command && refused.contains(says), "{says}: {refused}");
 }
+
+const USED: &str = "a message that it has processed";
 
 #[inbox_handler(
     consumer = "billing",
@@ -91,59 +95,85 @@ async fn nothing(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), Handle
     Ok(())
 }
 
+/// Returns an inbox for `process`, whose ids are in this header.
+fn direct<Db: TestDatabase>(sandbox: &Sandbox<Db>, header: &'static str) -> InboxBuilder<Db> {
+    let source = SourceConfig::without_broker().id(Place::header(header));
+    let builder = sandbox.builder().source("orders", source);
+    builder.claim_timeout(Duration::from_secs(20))
+}
+
 #[tokio::test]
-async fn a_line_that_is_left_behind_accepts_no_later_change() {
+async fn rules_that_were_replaced_cannot_return_once_the_new_ones_are_used() {
     let sandbox = Sqlite::fresh(6).await;
-    let reading = |header| {
-        let source = SourceConfig::without_broker().id(Place::header(header));
-        let builder = sandbox.builder().source("orders", source);
-        builder.register(nothing::handler())
-    };
+    let reading = |header| direct(&sandbox, header).register(nothing::handler());
     reading("x-a").build().await.unwrap();
-    let offer = refusal(reading("x-b")).await;
-    let with_line = |header| with_offered_lines(reading(header), &offer);
-    refusal(with_line("x-c")).await;
-    for _restart in 0..2 {
-        with_line("x-b").build().await.unwrap();
-    }
-    refusal(with_line("x-c")).await;
+    let unseen = refusal(reading("x-b").report_interval(None)).await;
+    accept_ids(&sandbox.admin().await, &unseen).await;
+    reading("x-b").build().await.unwrap();
 
-    // The replaced rules are gone, so a rollback is a change too. After that, so is the same deploy.
-    refusal(with_line("x-a")).await;
-    accepting(|| reading("x-a")).await.build().await.unwrap();
-    refusal(with_line("x-b")).await;
+    let (log, _guard) = EventLog::of_thread();
+    let inbox = reading("x-id").build().await.unwrap();
+    assert_eq!(log.text().matches("replaced id rules").count(), 1);
+    let outcome = inbox.process(from_orders(foreign("m-1"))).await;
+    assert_eq!(outcome.unwrap(), Outcome::Processed);
+    assert_refused(reading("x-a"), USED).await;
+    assert_refused(reading("x-b"), USED).await;
+    reading("x-id").build().await.unwrap();
+}
 
-    // An operator's acceptance goes with the rules that a line replaces.
-    accept_ids(&sandbox.admin().await, &refusal(reading("x-c")).await).await;
-    reading("x-c").build().await.unwrap();
-    accepting(|| reading("x-d")).await.build().await.unwrap();
-    refusal(reading("x-c")).await;
+/// Starts the builds, and returns once they all wait for the record, which the transaction has locked.
+#[cfg(feature = "servers")]
+async fn waiting_for_the_record<const N: usize>(
+    sandbox: &Sandbox<Postgres>,
+    headers: [&'static str; N],
+) -> (
+    sqlx::Transaction<'static, Postgres>,
+    [tokio::task::JoinHandle<Result<Inbox<Postgres>, BuildError>>; N],
+) {
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    let lock = sqlx::query("SELECT 1 FROM inbox_consumers FOR SHARE");
+    lock.execute(&mut *tx).await.unwrap();
+    let reading = |header| direct(sandbox, header).register(nothing_on_postgres::handler());
+    let builds = headers.map(|header| tokio::spawn(reading(header).build()));
+    let waiting = "pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database() \
+        AND pg_blocking_pids(pid) && ARRAY (SELECT pid FROM pg_locks WHERE relation = 'inbox_consumers'::regclass)";
+    sandbox.until_count(N as i64, waiting).await;
+    (tx, builds)
 }
 
 #[cfg(feature = "servers")]
 #[tokio::test(flavor = "multi_thread")]
-async fn the_line_is_refused_if_a_message_is_claimed_while_its_start_waits_for_the_record() {
+async fn a_correction_is_refused_if_a_message_is_claimed_while_it_waits_for_the_record() {
     let sandbox = Postgres::fresh(10).await;
-    let reading = |header| {
-        let source = SourceConfig::without_broker().id(Place::header(header));
-        let builder = sandbox.builder().source("orders", source);
-        builder.register(nothing_on_postgres::handler())
-    };
-    let old = reading("x-id").build().await.unwrap();
-    let new = accepting(|| reading("x-other")).await;
-    let mut tx = sandbox.pool.begin().await.unwrap();
-    let lock = sqlx::query("SELECT 1 FROM inbox_consumers FOR SHARE");
-    lock.execute(&mut *tx).await.unwrap();
-    let starting = tokio::spawn(new.claim_timeout(Duration::from_secs(20)).build());
-    let waiting = "pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database() \
-        AND pg_blocking_pids(pid) && ARRAY (SELECT pid FROM pg_locks WHERE relation = 'inbox_consumers'::regclass)";
-    sandbox.until_count(1, waiting).await;
+    let old = direct(&sandbox, "x-id").register(nothing_on_postgres::handler());
+    let old = old.build().await.unwrap();
+    let (tx, [starting]) = waiting_for_the_record(&sandbox, ["x-other"]).await;
 
     let outcome = old.process(from_orders(foreign("m-1"))).await;
     assert_eq!(outcome.unwrap(), Outcome::Processed);
     tx.commit().await.unwrap();
     let refused = starting.await.unwrap().unwrap_err().to_string();
-    assert!(refused.contains("inbox consumers accept-ids"), "{refused}");
+    assert!(refused.contains(USED), "{refused}");
+}
+
+#[cfg(feature = "servers")]
+#[tokio::test(flavor = "multi_thread")]
+async fn corrections_that_start_together_all_succeed_only_if_they_are_equal() {
+    let sandbox = Postgres::fresh(10).await;
+    let old = direct(&sandbox, "x-a").register(nothing_on_postgres::handler());
+    old.build().await.unwrap();
+    for (headers, expected) in [(["x-b", "x-b"], 2), (["x-c", "x-d"], 1)] {
+        let (tx, builds) = waiting_for_the_record(&sandbox, headers).await;
+        tx.commit().await.unwrap();
+        let mut started = 0;
+        for build in builds {
+            match build.await.unwrap() {
+                Ok(_) => started += 1,
+                Err(error) => assert!(error.to_string().contains("during this start"), "{error}"),
+            }
+        }
+        assert_eq!(started, expected, "{headers:?}");
+    }
 }
 
 #[cfg(feature = "servers")]
@@ -173,52 +203,117 @@ on_each_database!(
         builder.register(charge::handler()).fast_polls()
     }
 
+    #[inbox_handler(consumer = "billing", on = "OrderPlaced", mode = "stored")]
+    async fn store(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "audit")]
+    async fn audit(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+
+    const REPORTS: &str = "inbox_reports WHERE kind = 'process'";
+
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_offered_line_corrects_a_wrong_guess_once_its_process_has_stopped() {
+    async fn a_corrected_first_guess_starts_once_its_process_has_stopped() {
         let sandbox = Db::fresh(10).await;
-        let (wrong, right) = (
-            || reading(&sandbox, Place::IdProperty),
-            || reading(&sandbox, Place::header("x-id")),
-        );
-        let running = wrong()
-            .report_interval(Duration::from_millis(100))
-            .start()
-            .await;
-        sandbox.deliver(foreign("m-1")).await;
-        sandbox
-            .until_count(1, "inbox_reports WHERE kind = 'process'")
-            .await;
-        let refused = refusal(accepting(right).await).await.to_string();
-        assert!(refused.contains("is running with the"), "{refused}");
+        let right = || reading(&sandbox, Place::header("x-id"));
+        let running = reading(&sandbox, Place::IdProperty).start().await;
+        for id in ["m-1", "m-2", "m-1"] {
+            sandbox.deliver(foreign(id)).await;
+        }
+        sandbox.until_count(1, REPORTS).await;
+        assert_refused(right(), "is running the recorded rules; stop it").await;
         running.stop().await;
 
-        let running = accepting(right).await.concurrency(1).start().await;
-        let ids = ["m-2", "m-3", "m-4"];
-        ids.into_iter().for_each(|id| sandbox.publish(foreign(id)));
-        sandbox.until_acked().await;
-        sandbox
-            .admin()
-            .await
-            .dead_letters()
-            .replay(1)
-            .await
-            .unwrap();
-        sandbox.until_count(4, "ledger").await;
+        let running = right().start().await;
+        sandbox.deliver(foreign("m-3")).await;
+        let (letters, billing) = (
+            sandbox.admin().await.dead_letters(),
+            Filter::new().consumer("billing"),
+        );
+        letters.replay_all(&billing, drop).await.unwrap();
+        sandbox.until_count(3, "ledger").await;
+        sandbox.until_count(0, "inbox_messages").await;
+        sandbox.deliver(foreign("m-2")).await;
         running.stop().await;
-        assert_eq!(sandbox.ledger().await, ["m-2", "m-3", "m-4", "m-1"]);
+        let ids = ["m-1", "m-2", "m-3"].map(str::to_owned);
+        sandbox.assert_stored_exactly(ids).await;
+        assert_refused(reading(&sandbox, Place::IdProperty), USED).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_worker_without_id_rules_may_keep_running_during_a_correction() {
+        let sandbox = Db::fresh(16).await;
+        let role = |source: SourceConfig| {
+            let source = source.message_type(Place::header("x-event"));
+            let builder = sandbox.builder().source("orders", source);
+            builder.register(store::handler()).fast_polls()
+        };
+        let queue = || SourceConfig::new(sandbox.broker.queue("orders"));
+        role(queue()).build().await.unwrap();
+        let _worker = role(SourceConfig::without_broker()).start().await;
+        sandbox.until_count(1, REPORTS).await;
+
+        let _running = role(queue().id(Place::header("x-id"))).start().await;
+        sandbox.deliver(foreign("m-1")).await;
+        sandbox.until_count(1, "ledger WHERE msg_id = 'm-1'").await;
     }
 
     #[tokio::test]
-    async fn the_line_is_neither_offered_nor_accepted_once_a_row_has_an_id() {
+    async fn a_correction_needs_the_command_if_the_recorded_rules_may_be_in_use() {
         let sandbox = Db::fresh(10).await;
-        reading(&sandbox, Place::IdProperty).build().await.unwrap();
-        let changed = || reading(&sandbox, Place::header("x-id"));
-        let offer = refusal(changed()).await;
+        let us = || SourceConfig::without_broker().id_scope("us");
+        let both = |id| reading(&sandbox, id).source("us", us());
+        both(Place::IdProperty).build().await.unwrap();
+        let (admin, changed) = (sandbox.admin().await, || both(Place::header("x-id")));
+        let record = admin.consumers().await.unwrap();
+
+        assert_refused(changed().report_interval(None), "reports are turned off").await;
+        let one_source = reading(&sandbox, Place::header("x-id"));
+        assert_refused(one_source, "lacks the source `us`").await;
+
+        let now = Db::in_seconds(0);
+        let report = format!(
+            "INSERT INTO inbox_reports (kind, name, report, written_at, expires_at) \
+             VALUES ('process', 'later', '{{\"next_in\": \"soon\"}}', {now}, {now})"
+        );
+        sandbox.run(&report).await;
+        assert_refused(changed(), "cannot be read").await;
+        sandbox.run("DELETE FROM inbox_reports").await;
+
+        let mut tx = sandbox.pool.begin().await.unwrap();
+        let lock = sqlx::raw_sql("UPDATE inbox_consumers SET paused_by = 'ada'");
+        lock.execute(&mut *tx).await.unwrap();
+        let impatient = changed().claim_timeout(Duration::from_millis(100));
+        assert_refused(impatient, "the check failed").await;
+        tx.rollback().await.unwrap();
+        assert_eq!(admin.consumers().await.unwrap(), record);
+
+        sandbox
+            .run("UPDATE inbox_consumers SET id_rules = '{'")
+            .await;
+        assert_refused(changed(), "does not understand the record").await;
+    }
+
+    #[tokio::test]
+    async fn a_correction_needs_the_command_once_a_row_has_had_an_id() {
+        let sandbox = Db::fresh(10).await;
+        let inbox = |header| reading(&sandbox, Place::header(header)).register(audit::handler());
+        inbox("x-a").build().await.unwrap();
+        let admin = sandbox.admin().await;
+        let record = admin.consumers().await.unwrap();
         let now = Db::in_seconds(0);
         let letter = "dead_letters (consumer_name, message_id, entry_key, source, reason, failure, attempts, headers, \
             payload)";
         for (rows, values) in [
             ("processed_messages (consumer_name, message_id)", ""),
+            (
+                "attempts (consumer_name, message_id, attempts, last_failure)",
+                ", 1, ''",
+            ),
             (
                 "steps (consumer_name, message_id, step, leased_by, leased_until, written_at)",
                 &format!(", 'charge', 'a process', {now}, {now}"),
@@ -232,17 +327,19 @@ on_each_database!(
             let table = rows.split(' ').next().unwrap();
             let insert = format!("INSERT INTO inbox_{rows} VALUES ('billing', 'm-1'{values})");
             sandbox.run(&insert).await;
-            let refused = refusal(with_offered_lines(changed(), &offer)).await;
-            assert!(!refused.to_string().contains(".accept_ids("), "{refused}");
+            assert_refused(inbox("x-b"), USED).await;
+            // The rules of `audit` are unused, but a start that fails replaces nothing.
+            assert_eq!(admin.consumers().await.unwrap(), record, "{table}");
 
-            let neighbor = format!("UPDATE inbox_{table} SET consumer_name = 'audit'");
+            let neighbor = format!("UPDATE inbox_{table} SET consumer_name = 'stock'");
             sandbox.run(&neighbor).await;
-            assert_eq!(refusal(changed()).await, offer, "{table}");
+            inbox("x-b").build().await.unwrap();
+            inbox("x-a").build().await.unwrap();
         }
         // The purge has removed claims.
         let purged = format!("UPDATE inbox_consumers SET watermark = {now}");
         sandbox.run(&purged).await;
-        refusal(with_offered_lines(changed(), &offer)).await;
+        assert_refused(inbox("x-b"), USED).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -265,8 +362,7 @@ on_each_database!(
         let source = source
             .id(Place::header("x-id"))
             .message_type(Place::header("x-event"));
-        let offer = refusal(reading(&sandbox, Place::header("x-id"))).await;
-        let inbox = with_offered_lines(sandbox.builder(), &offer).source("orders", source);
+        let inbox = sandbox.builder().source("orders", source);
         let _running = inbox.register(charge::handler()).fast_polls().start().await;
         sandbox.until_count(30, "ledger").await;
         assert_eq!(sandbox.ledger().await, ids);

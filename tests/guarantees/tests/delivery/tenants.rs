@@ -308,6 +308,9 @@ async fn adding_tenants_is_a_change_of_the_id_rules() {
             .manifest()
             .ends_with(" tenant=header:x-tenant\n")
     );
+    let claim =
+        "INSERT INTO inbox_processed_messages (consumer_name, message_id) VALUES ('billing', '1')";
+    sandbox.run(claim).await;
     accept_ids(&admin, &with_tenants(plain()).build().await.unwrap_err()).await;
     with_tenants(plain()).build().await.unwrap();
 }

@@ -48,13 +48,10 @@ on_each_database_tiered!(
     #[tokio::test]
     async fn changed_id_rules_start_only_after_an_operator_accepts_them() {
         let fleet = Fleet::<Db>::new().await;
-        let admin = fleet
-            .inbox(INLINE)
-            .build()
-            .await
-            .unwrap()
-            .admin()
-            .as_operator("ada");
+        let running = fleet.inbox(INLINE).start().await;
+        fleet.deliver(&["m-1"]).await;
+        running.stop().await;
+        let admin = fleet.sandbox.admin().await;
         let record = admin.consumers().await.unwrap();
         fleet
             .sandbox
@@ -103,7 +100,10 @@ on_each_database_tiered!(
     #[tokio::test]
     async fn only_one_of_two_id_rules_that_start_together_is_recorded() {
         let fleet = Fleet::<Db>::new().await;
-        let (one, other) = tokio::join!(fleet.inbox(INLINE).build(), fleet.scoped(INLINE).build());
+        // With reports, the later one could replace the rules of one that is built and not yet running.
+        let [one, other] = [fleet.inbox(INLINE), fleet.scoped(INLINE)];
+        let (one, other) = (one.report_interval(None), other.report_interval(None));
+        let (one, other) = tokio::join!(one.build(), other.build());
         assert_ne!(one.is_ok(), other.is_ok());
     }
 
@@ -117,6 +117,8 @@ on_each_database_tiered!(
                 .build()
         };
         named("settle").await.unwrap();
+        let claim = "INSERT INTO inbox_processed_messages (consumer_name, message_id) VALUES ('billing', 'settle@1')";
+        fleet.sandbox.run(claim).await;
         let refused = named("settlement").await.unwrap_err().to_string();
         assert!(refused.contains("id=tick:settlement"), "{refused}");
     }

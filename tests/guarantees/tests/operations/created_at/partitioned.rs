@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed, until_raised};
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, TestDatabase as _, accept_ids, environment, eventually,
-    from_orders,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase as _, environment, eventually, from_orders,
 };
 use inbox_runtime::admin::{Filter, Partition, RerunRequest};
 use inbox_runtime::config::{Partitions, PurgePolicy};
@@ -550,7 +549,7 @@ async fn a_running_consumer_moves_to_partitions_without_a_duplicate() {
             .build()
     };
     let old = build_old().await.unwrap();
-    accept_ids(&timeline.admin, &build_new().await.unwrap_err()).await;
+    // The old rules are unused, so they are replaced. The old instance is not seen, and must still find every claim.
     let new = build_new().await.unwrap();
     for (id, instances) in [("m-1", [&old, &new]), ("m-2", [&new, &old])] {
         for (instance, outcome) in instances
