@@ -48,8 +48,9 @@ pub enum AdminError {
     /// The filter of a bulk action has neither a [`consumer`](super::Filter::consumer) nor
     /// [`all_consumers`](super::Filter::all_consumers).
     #[error(
-        "this would affect every consumer, including those of other services; confirm that with `all_consumers` or, \
-         unless you are erasing, select one with `consumer` (`--all-consumers` and `--consumer` in the CLI)"
+        "this would affect every consumer, including those of other services; add `--consumer NAME` if the command \
+         has that option, or `--all-consumers`, which also covers messages that no handler took (in code, \
+         `Filter::consumer` or `Filter::all_consumers`)"
     )]
     NoConsumer,
     /// A message id in the filter exists in several [scopes](crate::SourceConfig::id_scope).
