@@ -142,9 +142,10 @@ fn compare(
     }
     let name = name.as_str();
     Err(format!(
-        "the relay sends to `{name}`, but the outbox belongs to {}, so messages could reach the wrong broker; give \
-         each service its own `.tables(..)`, or, if the broker has moved, run: inbox outbox accept-broker \
-         '{name}'{cli_options}",
+        "the relay sends to `{name}`, but the outbox belongs to {}, so messages could reach the wrong broker; correct \
+         the address if it is wrong. Only a service that has never used these tables may get its own with \
+         `.tables(..)`, because claims and unsent messages stay behind. If the broker has moved, run: inbox outbox \
+         accept-broker '{name}'{cli_options}",
         list(accepted.iter().map(String::as_str))
     ))
 }

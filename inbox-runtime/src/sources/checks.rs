@@ -203,7 +203,7 @@ impl SourceChecks {
                 .redelivery_remedy
                 .filter(|_| known == Some(window));
             remedy
-                .unwrap_or("shorten the broker's retention")
+                .unwrap_or("shorten the broker's retention once its older messages are processed")
                 .to_owned()
         };
         Some(format!(

@@ -28,8 +28,8 @@ const MAX_TOPIC_BYTES: usize = 249;
 
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const REDELIVERY_REMEDY: &str = "limit the topic's retention, or call `SourceConfig::redelivery_window` with the age \
-    of the oldest record that you would ever replay";
+const REDELIVERY_REMEDY: &str = "call `SourceConfig::redelivery_window` with the age of the oldest record that you \
+    would ever replay, or limit the topic's retention, which deletes older records even if they are unprocessed";
 
 /// The smallest `max.poll.interval.ms`. The client is polled at least four times a second, and a revoked partition gets
 /// half of the interval to finish its records in flight.

@@ -144,45 +144,42 @@ impl ConsumerInfo {
         let consumer = &self.consumer;
         let mut problems = Vec::new();
         let mut wrong = |what: String| problems.push(format!("the consumer `{name}` {what}"));
+        // By default, a new consumer reads the whole stream, including messages that have no claim.
+        let recreate = "recreate it, starting at its first unprocessed message,";
         if consumer["deliver_subject"].is_string() {
-            wrong(
-                "is a push consumer (`deliver_subject`); create a pull consumer, or choose another name and let the \
-                 source create it with `.declare(ConsumerDeclaration::new())`"
-                    .to_owned(),
-            );
+            wrong(format!(
+                "is a push consumer (`deliver_subject`); {recreate} as a pull consumer"
+            ));
         }
         if !consumer["durable_name"].is_string() {
-            wrong(
-                "is not durable, so the server forgets its acks when it is idle for a while; recreate it with a \
+            wrong(format!(
+                "is not durable, so the server forgets its acks when it is idle for a while; {recreate} with a \
                  `durable_name`"
-                    .to_owned(),
-            );
+            ));
         } else if let Some(when) = self.loses_position()
             && let Some(setting) = self.skip_setting()
         {
             wrong(format!(
-                "loses its position {when}; recreate it without that setting, because {setting} and waiting messages \
+                "loses its position {when}; {recreate} without that setting, because {setting} and waiting messages \
                  would be lost"
             ));
         }
         if consumer["priority_groups"][0].is_string() {
-            wrong(
-                "only serves members of its `priority_groups`; recreate it without that setting"
-                    .to_owned(),
-            );
+            wrong(format!(
+                "only serves members of its `priority_groups`; {recreate} without that setting"
+            ));
         }
         let ack_policy = consumer["ack_policy"].as_str().unwrap_or_default();
         if ack_policy != "explicit" {
             wrong(format!(
                 "has the `ack_policy` {ack_policy}, so messages that are still in flight would count as acked; \
-                 recreate it with `explicit`"
+                 {recreate} with `explicit`"
             ));
         }
         if consumer["headers_only"] == true {
-            wrong(
-                "delivers no payloads (`headers_only`); recreate it without that setting"
-                    .to_owned(),
-            );
+            wrong(format!(
+                "delivers no payloads (`headers_only`); {recreate} without that setting"
+            ));
         }
         if let Some(limit) = positive(&consumer["max_bytes"]) {
             wrong(format!(

@@ -323,8 +323,8 @@ impl JetStreamSource {
 const ORDER_REMEDY: &str =
     "set the JetStream consumer's `max_ack_pending` to 1, and `.prefetch(1)` in the builder";
 
-const REDELIVERY_REMEDY: &str = "set `max_age` on the stream, or call `SourceConfig::redelivery_window` with the \
-    age of the oldest message that you would ever replay";
+const REDELIVERY_REMEDY: &str = "call `SourceConfig::redelivery_window` with the age of the oldest message that you \
+    would ever replay, or set `max_age` on the stream, which deletes older messages even if they are unprocessed";
 
 /// The action to take if a declared consumer does not exist yet.
 enum IfMissing {

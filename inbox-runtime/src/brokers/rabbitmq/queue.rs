@@ -155,13 +155,14 @@ impl Queue {
         if self.arguments.get(QUEUE_TYPE) == Some(&"stream".into()) {
             return Some(format!(
                 "the RabbitMQ queue `{name}` is a stream, which does not remember acks, so each new connection would \
-                 skip messages: bind a quorum queue to the same exchange and consume that instead"
+                 skip messages: bind a quorum queue to the same exchange, publish the stream's unprocessed messages to \
+                 it, and consume that instead"
             ));
         }
         self.options.auto_delete.then(|| {
             format!(
                 "the RabbitMQ queue `{name}` is deleted with its messages whenever its last consumer disconnects: \
-                 recreate it without `auto_delete`"
+                 stop its publishers and let its current consumer empty it, then recreate it without `auto_delete`"
             )
         })
     }

@@ -29,15 +29,17 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                 && earlier.created_at.is_some() != spec.created_at.is_some()
             {
                 problems.push(format!(
-"only one of {} and {handler} has `created_at`, but they share the claims of consumer `{}`; add it to \
-                     both, or give one a different consumer",
-place(&earlier), spec.consumer,
-));
+                    "only one of {} and {handler} has `created_at`, but they share the claims of consumer `{}`; add it \
+                     to both, or remove it",
+                    place(&earlier),
+                    spec.consumer,
+                ));
             }
             if overlap(&earlier, spec) {
                 problems.push(format!(
                     "two handlers of consumer `{}` match the same messages, but only one of them could process each: \
-                     {} and {handler}; give one a different consumer, or distinguish them with `on` or `from`",
+                     {} and {handler}; give each its own message types with `on`, as in `on = \"OrderPlaced\"`, or its \
+                     own sources with `from`. Under different consumers, both would run for every message",
                     spec.consumer,
                     place(&earlier),
                 ));

@@ -32,7 +32,8 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
         .is_some_and(|name| name.trim().is_empty())
     {
         problems.push(
-            "the namespace is blank; pass a name that no other installation uses, or remove `.namespace(..)`"
+            "the namespace is blank; pass the one that this installation has used so far, because another would change \
+             its idempotency keys and outgoing ids. If it has never set one, remove `.namespace(..)`"
                 .to_owned(),
         );
     }

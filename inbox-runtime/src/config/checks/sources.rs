@@ -158,9 +158,9 @@ fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<St
             && !is_declared
         {
             problems.push(format!(
-                "the messages of several sources ({}) all go to {}; give each handler its source, as in `from = \
-                 {first:?}`. If a handler should read all of them, declare whether equal ids identify the same \
-                 message (`.shared_id_space({names:?})`) or not (`SourceConfig::id_scope` for each, \
+                "the messages of several sources ({}) all go to {}; if a handler is not meant for all of them, name \
+                 its own, as in `from = {first:?}`. For a consumer that reads several, declare whether equal ids \
+                 identify the same message (`.shared_id_space({names:?})`) or not (`SourceConfig::id_scope` for each, \
                  except for a local source or one whose messages were already processed without a scope)",
                 list(names.iter().copied()),
                 list(consumers.into_iter()),

@@ -23,7 +23,8 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
             ));
         } else if !without.is_empty() {
             problems.push(format!(
-                "{handler}: it needs a `Tenant`, but messages from {} have none; list other sources in `from`",
+                "{handler}: it needs a `Tenant`, but messages from {} have none; set their place with \
+                 `SourceConfig::tenant`, or, if the handler is not meant for them, list its other sources in `from`",
                 list(without.into_iter().map(|(name, _)| name))
             ));
         }

@@ -339,7 +339,8 @@ pub(super) async fn check_default(
     Ok(name.map(|name| {
         Finding::problem(format!(
             "the claims have the default partition {name}, so messages whose partition is gone would be applied \
-             again; detach it, and move its rows to the regular partitions"
+             again; stop every process of the inbox, detach it, and move its rows to the regular partitions before \
+             you start them again"
         ))
     }))
 }

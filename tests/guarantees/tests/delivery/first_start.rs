@@ -214,6 +214,44 @@ on_each_database!(
         Ok(())
     }
 
+    #[inbox_handler(consumer = "billing")]
+    async fn untyped(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "billing", on = "OrderRefunded")]
+    async fn refund(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_first_remedy_for_overlapping_handlers_runs_each_message_once() {
+        let sandbox = Db::fresh(10).await;
+        let inbox = || reading(&sandbox, Place::header("x-id"));
+        let refused = refusal(inbox().register(untyped::handler()))
+            .await
+            .to_string();
+        let (_, remedies) = refused.split_once("; ").unwrap();
+        assert!(
+            remedies.starts_with("give each its own message types with `on`"),
+            "{refused}"
+        );
+        assert!(
+            remedies.ends_with("both would run for every message"),
+            "{refused}"
+        );
+
+        let running = inbox().register(refund::handler()).start().await;
+        sandbox.deliver(foreign("m-1")).await;
+        running.stop().await;
+        sandbox.assert_stored_once("m-1").await;
+    }
+
     const REPORTS: &str = "inbox_reports WHERE kind = 'process'";
 
     #[tokio::test(flavor = "multi_thread")]
