@@ -63,8 +63,8 @@ pub struct Capabilities {
     /// The size of the largest payload that the broker delivers, in bytes, or `None` if it is unknown. A payload that
     /// is too large for the database cannot be parked or dead-lettered.
     pub max_payload: Option<u64>,
-    /// Whether copies of one message can have different payloads, for example because they count the retries. If so, a
-    /// collision is only counted. It is never logged as an error or dead-lettered.
+    /// Whether copies of one message can have different payloads, for example because they count the retries. This is
+    /// the default for `SourceConfig::retries_vary`.
     pub retries_vary: bool,
 }
 

@@ -47,9 +47,9 @@ SELECT $1, num_nulls(
 
 -- name: find_copies
 -- Leaves the claims to `find_claims`. The statement that it replaces explains the subqueries.
-SELECT message_id, status, payload FROM {messages}
+SELECT message_id, status, payload, message_type, 0 FROM {messages}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL
-SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END FROM {dead_letters}
+SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END, message_type, 1 FROM {dead_letters}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
     AND {is_blocking};

@@ -15,7 +15,7 @@ SET LOCAL citus.multi_shard_modify_mode = 'sequential';
 -- name: find_claims
 -- Like `existing`, for the claims in {table} that meet {condition}.
 SELECT message_id, encode(payload_hash, 'hex'),
-    (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint
+    (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint, message_type
 FROM {table}
 WHERE tenant IN ({tenants}) AND consumer_name = {consumer} AND {condition};
 

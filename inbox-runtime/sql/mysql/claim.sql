@@ -36,7 +36,7 @@ SELECT
 -- name: existing
 -- Confirms a duplicate. A locking read waits for the transaction that holds the claim, and sees past an old snapshot.
 SELECT payload_hash,
-    TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6))
+    TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6)), message_type
 FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;
 
 -- name: committed_nonce

@@ -67,7 +67,6 @@ ON DUPLICATE KEY UPDATE
     {dead_letters}.failure = IF({reopens}, VALUES(failure), {dead_letters}.failure),
     {dead_letters}.cause = IF({reopens}, VALUES(cause), {dead_letters}.cause),
     {dead_letters}.rerun = IF({reopens} AND VALUES(reason) <> 'collision', VALUES(rerun), {dead_letters}.rerun),
-    {dead_letters}.message_type = IF({reopens}, VALUES(message_type), {dead_letters}.message_type),
     {dead_letters}.handler = IF({reopens}, VALUES(handler), {dead_letters}.handler),
     {dead_letters}.attempts = IF({reopens}, GREATEST({dead_letters}.attempts, $9), {dead_letters}.attempts),
     {dead_letters}.last_failed_at = IF({reopens}, UTC_TIMESTAMP(6), {dead_letters}.last_failed_at),

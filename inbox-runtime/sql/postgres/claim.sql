@@ -169,12 +169,12 @@ SELECT message_id, 'parked', 0, 0 FROM {messages}
 WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status NOT IN ('done', 'dead', 'stopped');
 
 -- name: existing
--- Confirms duplicates. Returns the id, the payload hash and the age in microseconds of each claim that exists.
+-- Confirms duplicates. Returns the id, the payload hash, the age in microseconds and the type of each claim that exists.
 -- If the server has synchronous standbys, a claim can be visible before they have it. The last column then writes to
 -- the WAL, which makes the COMMIT wait for them.
 PREPARE {name} (text[], text) AS
 SELECT message_id, encode(payload_hash, 'hex'),
-    (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint,
+    (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint, message_type,
     CASE WHEN current_setting('synchronous_standby_names') <> ''
         THEN pg_logical_emit_message(true, 'inbox', '') IS NULL END
 FROM {processed}
@@ -184,14 +184,15 @@ WHERE message_id = ANY ($1) AND consumer_name = $2;
 -- Like `existing`, for messages with the creation times {times}, which range from {first} to {last}. It is not prepared,
 -- because a generic plan locks every partition.
 SELECT id, encode(payload_hash, 'hex'),
-    (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint,
+    (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint, message_type,
     (SELECT pg_logical_emit_message(true, 'inbox', '') IS NULL WHERE current_setting('synchronous_standby_names') <> '')
 FROM unnest({ids}::text[], {times}::bigint[]) AS message (id, created), LATERAL (
-    SELECT payload_hash, received_at FROM {partitioned}
+    SELECT payload_hash, received_at, message_type FROM {partitioned}
     WHERE message_id = message.id AND consumer_name = {consumer} AND created_at = to_timestamp(message.created / 1e6)
         AND created_at BETWEEN {first} AND {last}
     UNION ALL
-    SELECT payload_hash, received_at FROM {processed} WHERE message_id = message.id AND consumer_name = {consumer}
+    SELECT payload_hash, received_at, message_type FROM {processed}
+    WHERE message_id = message.id AND consumer_name = {consumer}
     LIMIT 1
 ) AS claim;
 

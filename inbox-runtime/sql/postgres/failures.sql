@@ -80,7 +80,6 @@ ON CONFLICT (entry_key) DO UPDATE SET
     cause = excluded.cause,
     rerun = CASE WHEN excluded.reason = 'collision' THEN {dead_letters}.rerun ELSE excluded.rerun END,
     handler = excluded.handler,
-    message_type = excluded.message_type,
     attempts = GREATEST({dead_letters}.attempts, $9),
     last_failed_at = statement_timestamp(),
     erased_at = NULL,

@@ -32,7 +32,7 @@ EXISTS (SELECT 1 FROM {messages}
 -- name: existing
 -- Confirms duplicates.
 SELECT message_id, payload_hash,
-    CAST((unixepoch('subsec') - unixepoch(received_at, 'auto', 'subsec')) * 1e6 AS INTEGER)
+    CAST((unixepoch('subsec') - unixepoch(received_at, 'auto', 'subsec')) * 1e6 AS INTEGER), message_type
 FROM {processed} WHERE consumer_name = ? AND message_id IN ({ids});
 
 -- name: committed_nonce

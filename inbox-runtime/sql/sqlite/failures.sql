@@ -68,7 +68,6 @@ ON CONFLICT (entry_key) DO UPDATE SET
     cause = excluded.cause,
     rerun = CASE WHEN excluded.reason = 'collision' THEN {dead_letters}.rerun ELSE excluded.rerun END,
     handler = excluded.handler,
-    message_type = excluded.message_type,
     attempts = max({dead_letters}.attempts, $9),
     last_failed_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     erased_at = NULL,

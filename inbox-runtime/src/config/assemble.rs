@@ -130,11 +130,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
         state: config.state,
         classifiers: config.classifiers,
         propagated_headers: config.propagated_headers,
-        varying_sources: receivers
-            .iter()
-            .filter(|receiver| receiver.route.capabilities.retries_vary)
-            .map(|receiver| receiver.route.source.clone())
-            .collect(),
         sessions: Sessions::new(
             config.pool.clone(),
             Arc::clone(&session_config),
@@ -226,6 +221,7 @@ fn route<Db: InboxDatabase>(
         subscribers,
         ignored: Arc::new(config.ignored.clone()),
         ignores_unknown_types: source.ignores_unknown_types,
+        retries_vary: source.has_varying_retries(),
         unrouted: Arc::new(Counters::new(alerts.about(Subject::source(name)))),
         released_at: watch::Sender::default(),
         is_closed: false.into(),

@@ -748,35 +748,6 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Dead-letters a message that has the id of a processed message but a different payload. Off by default.
-    ///
-    /// By default, the inbox logs an error and skips such a message as a duplicate. With this option, it stores a dead
-    /// letter with the reason `collision`. The original claim stays, so the dead letter can only be replayed with
-    /// [`force_replay`](crate::admin::DeadLetters::force_replay).
-    ///
-    /// The inbox compares a hash of the raw payload, without decompressing it. Leave this option off if resending a
-    /// message can change its bytes, as with:
-    ///
-    /// - producers that serialize the message again for each send;
-    /// - webhooks that include a count of pending deliveries;
-    /// - SNS envelopes;
-    /// - gzip with a timestamp in its header.
-    ///
-    /// A claim that has no hash, or a hash from another algorithm, never causes a collision. The option does not apply
-    /// to a source that declares that its retries vary, such as a Stripe webhook.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// let builder = builder.dead_letter_collisions();
-    /// # }
-    /// ```
-    pub const fn dead_letter_collisions(mut self) -> Self {
-        self.config.settings.dead_letter_collisions = true;
-        self
-    }
-
     /// Connects each message's span to the [distributed trace](crate::guide::monitoring#traces) in its `traceparent`
     /// header.
     ///

@@ -45,7 +45,6 @@ pub struct InboxSettings {
     lease: Option<Time>,
     listen_notify: Option<bool>,
     behind_transaction_pooler: Option<bool>,
-    dead_letter_collisions: Option<bool>,
     migrate_on_start: Option<bool>,
     namespace: Option<String>,
     durability: Option<DurabilitySettings>,
@@ -127,10 +126,6 @@ impl InboxSettings {
         set_time(&mut settings.lease, self.lease);
         set(&mut settings.listen_notify, self.listen_notify);
         set(&mut settings.behind_pooler, self.behind_transaction_pooler);
-        set(
-            &mut settings.dead_letter_collisions,
-            self.dead_letter_collisions,
-        );
         set(&mut config.migrate, self.migrate_on_start);
         set(&mut config.namespace, self.namespace);
         let durability = self.durability.map(|durability| match durability {

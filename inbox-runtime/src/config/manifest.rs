@@ -26,7 +26,6 @@ impl<Db: InboxDatabase> Config<Db> {
                 let options = LocalOptions {
                     is_ordered: spec.order_by.is_some(),
                     needs_key: spec.order_by.is_some() && spec.is_stored(),
-                    dead_letters_collisions: self.settings.dead_letter_collisions,
                     tenant_header: self.tenant_header(),
                     ..LocalOptions::default()
                 };

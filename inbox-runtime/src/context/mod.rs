@@ -6,7 +6,6 @@ mod sessions;
 mod tasks;
 mod write_pause;
 
-use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -39,9 +38,6 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) state: StateMap,
     pub(crate) classifiers: Classifiers,
     pub(crate) propagated_headers: Vec<String>,
-    /// The sources whose retries can have different payloads. They are listed by name, because a parked message has
-    /// only the name of its source.
-    pub(crate) varying_sources: BTreeSet<String>,
 
     pub(crate) pool: Pool<Db>,
     pub(crate) sessions: Sessions<Db>,
@@ -122,11 +118,6 @@ impl<Db: InboxDatabase> Context<Db> {
     pub(crate) async fn consumer_records(&self) -> sqlx::Result<Vec<ConsumerRow>> {
         let reading = read_consumers::<Db>(&self.pool, self.session_config.statements());
         with_timeout(STATEMENT_LIMIT, "reading the consumer records", reading).await
-    }
-
-    /// Returns `true` if a message from `source` becomes a dead letter when its id is known with another payload.
-    pub(crate) fn dead_letters_collisions_of(&self, source: &str) -> bool {
-        self.settings.dead_letter_collisions && !self.varying_sources.contains(source)
     }
 
     /// Wakes the relay for the messages that a handler has committed.

@@ -261,7 +261,7 @@ pub(crate) trait Claiming: Sessions {
     fn existing(
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
-    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<Option<ExistingClaim>>>> + Send;
 
     /// Like [`existing`](Self::existing), and then ends the transaction, which must have changed nothing. A database
     /// with a durability barrier commits it. A database may claim `next` in the same round trip.
@@ -269,7 +269,7 @@ pub(crate) trait Claiming: Sessions {
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
         _next: Option<&Claims<'_>>,
-    ) -> impl Future<Output = sqlx::Result<(Vec<ExistingClaim>, NextClaimed)>> + Send {
+    ) -> impl Future<Output = sqlx::Result<(Vec<Option<ExistingClaim>>, NextClaimed)>> + Send {
         async move {
             let existing = Self::existing(backend, keys).await?;
             Self::roll_back(backend).await?;
@@ -372,7 +372,7 @@ pub(crate) trait Storing: Sessions {
     fn find_other_claims(
         _rows: &mut StoredRows<'_, Self>,
         _keys: &[ClaimKey<'_>],
-    ) -> impl Future<Output = sqlx::Result<Vec<ExistingClaim>>> + Send {
+    ) -> impl Future<Output = sqlx::Result<Vec<Option<ExistingClaim>>>> + Send {
         ready(Ok(Vec::new()))
     }
 

@@ -80,8 +80,8 @@ pub struct Counts {
     /// Retries because the outcome of a COMMIT was unknown, or the standbys did not confirm it. These do not count as
     /// attempts.
     pub unknown_commits: u64,
-    /// Messages that had the same id as a processed or [parked](crate::guide::glossary) message, but a different
-    /// payload.
+    /// Messages that had the id of a processed or waiting message, but another type or payload. They were
+    /// dead-lettered, unless their source has [`retries_vary`](crate::SourceConfig::retries_vary).
     pub collisions: u64,
     /// Failed attempts to store, park or dead-letter a message. The delivery stays unacknowledged and is retried.
     pub not_stored: u64,

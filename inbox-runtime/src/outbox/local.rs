@@ -24,8 +24,7 @@ use crate::db::{
 use crate::log_limit::log_limited;
 use crate::observe::{Counters, Event};
 use crate::process::{
-    BLOCKED, COLLISION, Invalid, LATE, Registered, listens_to, log_collision, log_dead_letter,
-    takes_type,
+    BLOCKED, Invalid, LATE, LOCAL_COLLISION, Registered, listens_to, log_dead_letter, takes_type,
 };
 
 const NO_CONSUMER: &str = "the local destination has no consumer; start an inbox with a handler for the local source \
@@ -350,7 +349,7 @@ async fn store<Db: InboxDatabase>(
             }
             StoreOutcome::Stored => continue,
             StoreOutcome::Late => (DeadLetterReason::Late, LATE),
-            StoreOutcome::Known(copy) if !copy.has_other_payload => {
+            StoreOutcome::Known(copy) if !copy.differs => {
                 if copy.is_dead {
                     let (source, content) = (&local.outgoing.destination, local.content);
                     session
@@ -362,14 +361,7 @@ async fn store<Db: InboxDatabase>(
                 continue;
             }
             StoreOutcome::Known(copy) if copy.is_dead => (DeadLetterReason::Blocked, BLOCKED),
-            StoreOutcome::Known(_) if routed.options.dead_letters_collisions => {
-                (DeadLetterReason::Collision, COLLISION)
-            }
-            StoreOutcome::Known(_) => {
-                log_collision(key, "was stored or processed before");
-                unstored.push(local.duplicate(Some(consumer), true));
-                continue;
-            }
+            StoreOutcome::Known(_) => (DeadLetterReason::Collision, LOCAL_COLLISION),
         };
         let text = FailureText::new(text);
         let mut letter = local.letter(Some(consumer), reason, &text);

@@ -320,15 +320,16 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
 /// Durability. Every finished outcome follows a commit on this connection, even if it rests on a row that was only
 /// found. That commit satisfies the primary's rules, and the caller waits for the standbys.
 impl<Db: InboxDatabase> Connection<'_, Db> {
-    /// Makes a claim durable that was found outside the `skip` stage.
-    pub(super) async fn confirm_claim(&mut self, key: ClaimKey<'_>) -> Result<(), Retry> {
+    /// Makes a claim durable that was found outside the `skip` stage, and returns it.
+    pub(super) async fn confirm_claim(
+        &mut self,
+        key: ClaimKey<'_>,
+    ) -> Result<ExistingClaim, Retry> {
         let mut session = self.open_transaction().await?;
-        let (existing, _) = statement("confirming the claim", session.skip(&[key], None)).await?;
+        let (mut existing, _) =
+            statement("confirming the claim", session.skip(&[key], None)).await?;
         self.keep_committed(session, None);
-        match existing.first() {
-            Some(ExistingClaim::Claim { .. }) => Ok(()),
-            _ => Err(Retry::INFRASTRUCTURE),
-        }
+        existing.pop().flatten().ok_or(Retry::INFRASTRUCTURE)
     }
 
     /// Returns the server whose standbys must have the commits since the last call, before anything acts on them.

@@ -19,6 +19,8 @@ pub(crate) struct Message<'a> {
     pub(crate) source: &'a str,
     /// Whether the source is a local destination.
     pub(crate) is_local: bool,
+    /// Whether the source has declared that copies of one message can differ.
+    pub(crate) retries_vary: bool,
     /// The value of `messaging.system` in traces.
     pub(crate) system: &'static str,
     /// `None` if no handler takes the message.
@@ -56,6 +58,7 @@ impl<'a> Message<'a> {
             content,
             source,
             is_local: false,
+            retries_vary: false,
             created_at: None,
             system: "inbox",
             spec: None,
@@ -78,6 +81,16 @@ impl<'a> Message<'a> {
     /// Returns the hash that tells a copy from another message with the same id.
     pub(super) fn payload_hash(&self) -> PayloadHash {
         PayloadHash::of(&self.content.original.payload)
+    }
+
+    /// Returns `true` if the message must be dead-lettered because it `differs` from the first one with its id.
+    ///
+    /// If retries vary, it is a copy all the same. It is counted here, because it gets no dead letter.
+    pub(super) fn collides(&self, differs: bool) -> bool {
+        if differs && self.retries_vary {
+            self.counters.count(Event::Collision);
+        }
+        differs && !self.retries_vary
     }
 
     /// Returns the consumer that the message was routed to, even if its transform has failed since.

@@ -30,9 +30,9 @@ pub(crate) use message::{History, LeasedRow, Message, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
-    Action, BLOCKED, COLLISION, Invalid, LATE, dead_letter_invalid, dead_letter_late, finish_copy,
-    log_dead_letter, park, park_unidentified, route_row,
+    Action, BLOCKED, Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late,
+    finish_copy, log_dead_letter, park, park_unidentified, route_row,
 };
-pub(crate) use report::{infrastructure, log_collision, not_stored};
+pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::Sharing;
 pub(crate) use transform::TransformError;

@@ -5,8 +5,7 @@ use inbox_core::__internal::ErrorClass;
 use super::message::Message;
 use super::outcome::Retry;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
-use crate::context::Context;
-use crate::db::{ClaimKey, FailureText, InboxDatabase};
+use crate::db::{FailureText, InboxDatabase};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Event};
 use crate::wording::{excerpt, number};
@@ -92,29 +91,4 @@ pub(super) fn commit_failed<Db: InboxDatabase>(what: &str, error: &sqlx::Error) 
     } else {
         Retry::UNKNOWN_COMMIT
     }
-}
-
-/// Counts a second payload under one id, and logs an error unless the source is known to vary its retries.
-pub(super) fn report_collision<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    message: &Message<'_>,
-    key: ClaimKey<'_>,
-    state_of_the_first: &str,
-) {
-    message.counters.count(Event::Collision);
-    if !cx.varying_sources.contains(message.source) {
-        log_collision(key, state_of_the_first);
-    }
-}
-
-pub(crate) fn log_collision(key: ClaimKey<'_>, state_of_the_first: &str) {
-    let (message_id, tenant) = key.message_id.split();
-    // Not limited, because this line is the only record of the message that is dropped.
-    tracing::error!(
-        consumer = key.consumer,
-        message_id,
-        tenant,
-        "a different payload arrived under an id that {state_of_the_first}, and is treated as a duplicate; either \
-         the id is not unique, or the producer changed the message when resending it"
-    );
 }

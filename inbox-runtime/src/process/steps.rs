@@ -14,7 +14,7 @@ use super::failure::Abort;
 use super::group::Group;
 use super::message::Message;
 use super::outcome::Retry;
-use super::report::{commit_failed, infrastructure, report_collision, statement};
+use super::report::{commit_failed, infrastructure, statement};
 use super::suspended::{Request, Suspended};
 use crate::connection::with_timeout;
 use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState, StepWrite};
@@ -111,12 +111,12 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 result,
                 payload_hash,
             } => {
+                let hash = self.message.payload_hash();
                 if self
                     .message
-                    .payload_hash()
-                    .differs_from(payload_hash.as_deref())
+                    .collides(hash.differs_from(payload_hash.as_deref()))
                 {
-                    self.on_other_payload()?;
+                    return Err(Abort::Collision);
                 }
                 Ok(Some(result))
             }
@@ -130,20 +130,6 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
             }
             StepState::Busy => Err(Retry::IN_PROGRESS_ELSEWHERE.into()),
         }
-    }
-
-    /// Handles a result that was stored for another payload with this id, like any other collision.
-    fn on_other_payload(&self) -> Result<(), Abort<Db>> {
-        if self.conn.cx.dead_letters_collisions_of(self.message.source) {
-            return Err(Abort::Collision);
-        }
-        report_collision(
-            self.conn.cx,
-            self.message,
-            self.key,
-            "has the result of a step",
-        );
-        Ok(())
     }
 
     /// Waits out an outage, because only this process has the result.

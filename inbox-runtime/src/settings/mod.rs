@@ -39,7 +39,6 @@ pub(crate) struct Settings {
     pub(crate) retry: RetryPolicy,
     pub(crate) relay: RelayPolicy,
     pub(crate) breaker: Option<CircuitBreaker>,
-    pub(crate) dead_letter_collisions: bool,
     pub(crate) behind_pooler: bool,
 }
 
@@ -58,7 +57,6 @@ impl Default for Settings {
             retry: RetryPolicy::default(),
             relay: RelayPolicy::default(),
             breaker: None,
-            dead_letter_collisions: false,
             behind_pooler: false,
         }
     }

@@ -46,6 +46,8 @@ pub struct SourceConfig {
     pub(crate) redelivery_window: Option<Duration>,
     pub(crate) wants_whole_history: bool,
     pub(crate) ignores_unknown_types: bool,
+    /// Overrides the adapter's default.
+    pub(crate) retries_vary: Option<bool>,
 }
 
 impl SourceConfig {
@@ -83,6 +85,7 @@ impl SourceConfig {
             redelivery_window: None,
             wants_whole_history: false,
             ignores_unknown_types: false,
+            retries_vary: None,
         }
     }
 
@@ -167,6 +170,26 @@ impl SourceConfig {
     /// ```
     pub const fn ignore_unknown_types(mut self) -> Self {
         self.ignores_unknown_types = true;
+        self
+    }
+
+    /// Declares whether copies of one message can differ, for example because the producer serializes each retry anew.
+    ///
+    /// By default, a message with a known id and another type or payload is dead-lettered as
+    /// [a collision](crate::guide::sources#two-messages-with-the-same-id). With this option, it is dropped as a
+    /// duplicate, and only [counted](crate::monitor::Counts::collisions). **If the id is not unique, those messages
+    /// are lost.**
+    ///
+    /// Defaults to `false`, except for a Stripe webhook. `build()` rejects this for a local source.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let source = inbox_runtime::SourceConfig::without_broker();
+    /// let source = source.id("header:x-event-id").retries_vary(true);
+    /// ```
+    pub const fn retries_vary(mut self, vary: bool) -> Self {
+        self.retries_vary = Some(vary);
         self
     }
 
@@ -389,6 +412,11 @@ impl SourceConfig {
     pub(crate) fn has_broker_ids(&self) -> bool {
         let broker = self.broker.as_ref();
         broker.is_none_or(|broker| broker.capabilities().has_broker_ids)
+    }
+
+    pub(crate) fn has_varying_retries(&self) -> bool {
+        let of_adapter = || Some(self.broker.as_ref()?.capabilities().retries_vary);
+        self.retries_vary.or_else(of_adapter).unwrap_or(false)
     }
 
     pub(crate) fn peer(&self) -> Option<Peer> {

@@ -151,7 +151,6 @@ on_each_database_tiered!(
             .tenant(Place::Header("tenant".into()))
             .source("cards", sandbox.broker.queue("cards"))
             .register(charge::handler())
-            .dead_letter_collisions()
             .relay(world.clone())
             .state(world.clone())
             .state(Arc::clone(&calls))

@@ -12,7 +12,7 @@ use crate::admin::{AdminError, CanChange};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{
     Claim, ClaimKey, ClaimOutcome, Claims, ConsumerRow, DeadLetterEntry, DeadLetterReason,
-    ExistingClaim, InboxDatabase, Requeued, Session,
+    InboxDatabase, Requeued, Session,
 };
 
 /// Whether a replay runs a message that was or may have been processed.
@@ -253,7 +253,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
                 "reading the claim",
                 session.skip(&keys, None),
             );
-            if matches!(confirming.await?.0[..], [ExistingClaim::Claim { .. }]) {
+            if matches!(confirming.await?.0[..], [Some(_)]) {
                 return Ok(false);
             }
         }

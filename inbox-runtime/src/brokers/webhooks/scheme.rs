@@ -67,8 +67,8 @@ pub trait Scheme: Send + Sync + 'static {
         false
     }
 
-    /// Returns the default for [`Webhook::retries_vary`](crate::brokers::webhooks::Webhook::retries_vary), which is
-    /// `false` unless you override it.
+    /// Returns the default for [`SourceConfig::retries_vary`](crate::SourceConfig::retries_vary), which is `false`
+    /// unless you override it.
     fn retries_vary(&self) -> bool {
         false
     }

@@ -17,7 +17,6 @@ pub(super) struct Settings {
     pub(super) scheme: Arc<dyn Scheme>,
     /// Whether the body of a request is signed, and most of its headers are not.
     pub(super) is_signed: bool,
-    pub(super) retries_vary: bool,
     pub(super) methods: MethodFilter,
     pub(super) id_places: Vec<Place>,
     pub(super) kept_headers: Vec<String>,
@@ -32,7 +31,6 @@ impl Settings {
         Self {
             path,
             is_signed: true,
-            retries_vary: scheme.retries_vary(),
             methods: scheme.methods(),
             id_places: scheme.id_places(),
             kept_headers: Vec::new(),
@@ -83,10 +81,6 @@ impl Settings {
             Place::Header(name) if !is_transformed && !self.has_header(name) => Some(format!(
                 "the endpoint may drop that header; add `.keep_header({name:?})`"
             )),
-            Place::PayloadHash if self.retries_vary && purpose.is_identity() => Some(
-                "the sender's retries vary, so each of them would be a new message; use the sender's id instead"
-                    .to_owned(),
-            ),
             _ => None,
         })
     }

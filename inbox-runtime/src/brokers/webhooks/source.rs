@@ -102,27 +102,6 @@ impl Webhook {
         self
     }
 
-    /// Declares whether the sender may change the body when it retries, for example to update a counter.
-    ///
-    /// Such a retry is always a duplicate. By default, it is also logged as an error, because it could be another
-    /// message that reuses the id. With this option, it is only [counted](crate::monitor::Counts::collisions), even
-    /// with [`dead_letter_collisions`](crate::InboxBuilder::dead_letter_collisions).
-    ///
-    /// Defaults to `true` for [`Stripe`](crate::brokers::webhooks::Stripe).
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # fn example(webhook: inbox_runtime::brokers::webhooks::Webhook) {
-    /// let webhook = webhook.retries_vary(true);
-    /// # }
-    /// ```
-    #[must_use]
-    pub const fn retries_vary(mut self, vary: bool) -> Self {
-        self.settings.retries_vary = vary;
-        self
-    }
-
     /// Makes a header available to handlers, to a [`SourceConfig`](crate::SourceConfig), and to options such as
     /// `order_by = "header:.."`.
     ///
@@ -261,7 +240,7 @@ impl Source for Webhook {
             .peer(Peer::Sender)
             .max_delay(Duration::MAX)
             .counts_nacks(false)
-            .retries_vary(self.settings.retries_vary)
+            .retries_vary(self.settings.scheme.retries_vary())
             .max_payload(self.settings.max_body as u64)
     }
 

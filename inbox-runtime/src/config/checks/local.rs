@@ -78,6 +78,11 @@ fn source_methods(source: &SourceConfig) -> impl Iterator<Item = (&'static str, 
             "name the types in the builder's `.ignore(..)`",
         ),
         (
+            source.has_varying_retries(),
+            "retries_vary",
+            "publish the same payload for the same id",
+        ),
+        (
             format.has_transform(),
             "transform",
             "publish the message as its handlers need it",

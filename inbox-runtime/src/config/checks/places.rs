@@ -173,6 +173,10 @@ fn part_problem(source: &SourceConfig, purpose: Purpose, part: &Place) -> Option
                 .to_owned(),
         ),
         _ if !purpose.is_identity() => None,
+        Place::PayloadHash if source.has_varying_retries() => Some(
+            "the source's retries vary, so each of them would be a new message; use the producer's id instead"
+                .to_owned(),
+        ),
         Place::Header(name) => {
             let reason = match purpose {
                 Purpose::CreatedAt => broker_side_time(name),

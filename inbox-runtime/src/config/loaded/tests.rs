@@ -56,7 +56,6 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
             .lease(seconds(60))
             .listen_notify()
             .behind_transaction_pooler()
-            .dead_letter_collisions()
             .migrate_on_start()
             .namespace("staging")
             .durability(Durability::standbys(1))

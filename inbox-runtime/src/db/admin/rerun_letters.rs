@@ -28,19 +28,23 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Marks a locked, dead row as done if it holds a stored message that was processed. Returns whether it does.
     pub(super) async fn restore_done(&mut self, id: i64, key: ClaimKey<'_>) -> sqlx::Result<bool> {
         let select = Query::<Db>::new(format!(
-            "SELECT payload FROM {} WHERE id = $1 AND rerun IS NOT NULL AND is_stored = 1",
+            "SELECT payload, message_type FROM {} WHERE id = $1 AND rerun IS NOT NULL AND is_stored = 1",
             self.table
         ));
         let Some(row) = select.integer(id).optional(self.conn).await? else {
             return Ok(false);
         };
-        // The forced replay of a collision has put a payload into the row that was never processed.
+        // The forced replay of a collision has put a message into the row that was never processed.
         let hash = PayloadHash::of(&row.bytes(0)?);
         let tables = Db::table_names(self.statements);
-        if let Some(claim) = claim::select::<Db>(self.conn, tables, key, "payload_hash").await?
-            && hash.differs_from(claim.optional_bytes(0)?.as_deref())
-        {
-            return Ok(false);
+        let claim = claim::select::<Db>(self.conn, tables, key, "payload_hash, message_type");
+        if let Some(claim) = claim.await? {
+            let types = row.optional_text(1)?.zip(claim.optional_text(1)?);
+            if hash.differs_from(claim.optional_bytes(0)?.as_deref())
+                || types.is_some_and(|(of_row, of_claim)| of_row != of_claim)
+            {
+                return Ok(false);
+            }
         }
         let done = format!("status = {Done}, done_at = {}", Db::CURRENT_TIME);
         self.update(&done, &format!("id = {id}"))

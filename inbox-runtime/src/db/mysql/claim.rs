@@ -92,18 +92,18 @@ impl Claiming for MySql {
     async fn existing(
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<ExistingClaim>> {
+    ) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
         let (conn, statements) = backend.parts();
         let mut existing = Vec::with_capacity(keys.len());
         for key in keys {
             let select = key.query::<Self>(statements.sql.existing.text());
             existing.push(match select.optional(conn).await? {
-                None => ExistingClaim::Absent,
-                Some(row) => ExistingClaim::Claim {
+                None => None,
+                Some(row) => Some(ExistingClaim {
                     payload_hash: row.optional_bytes(0)?,
-                    // An imported claim may have no time. It is a duplicate all the same.
+                    message_type: row.optional_text(2)?,
                     age: row.optional_age(1)?.unwrap_or_default(),
-                },
+                }),
             });
         }
         Ok(existing)

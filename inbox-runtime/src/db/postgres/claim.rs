@@ -72,7 +72,7 @@ impl Claiming for Postgres {
     async fn existing(
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<ExistingClaim>> {
+    ) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
         let mut pipeline = Pipeline::new(backend);
         let existing = push_existing(&mut pipeline, keys);
         read_existing(keys, pipeline.run().await?.rows_of(existing))
@@ -82,7 +82,7 @@ impl Claiming for Postgres {
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
-    ) -> sqlx::Result<(Vec<ExistingClaim>, NextClaimed)> {
+    ) -> sqlx::Result<(Vec<Option<ExistingClaim>>, NextClaimed)> {
         check_depth(&backend.tx)?;
         backend.state.set_interruptible(None);
         let mut pipeline = Pipeline::new(backend);
@@ -386,21 +386,17 @@ fn select_timed(statements: &Statements, keys: &[ClaimKey<'_>]) -> String {
 pub(super) fn read_existing(
     keys: &[ClaimKey<'_>],
     rows: &[Row<Postgres>],
-) -> sqlx::Result<Vec<ExistingClaim>> {
+) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
     let mut found = HashMap::with_capacity(rows.len());
     for row in rows {
         let hash = str_at(row, 1)?;
-        let claim = ExistingClaim::Claim {
+        let claim = ExistingClaim {
             payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)),
-            // An imported claim may have no time. It is a duplicate all the same.
+            message_type: row.optional_text(3)?,
             age: row.optional_age(2)?.unwrap_or_default(),
         };
         found.insert(str_at(row, 0)?, claim);
     }
-    let existing = |key: &ClaimKey<'_>| {
-        found
-            .remove(key.message_id.encoded())
-            .unwrap_or(ExistingClaim::Absent)
-    };
+    let existing = |key: &ClaimKey<'_>| found.remove(key.message_id.encoded());
     Ok(keys.iter().map(existing).collect())
 }

@@ -37,16 +37,13 @@ impl Storing for Postgres {
     async fn find_other_claims(
         rows: &mut StoredRows<'_, Self>,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<ExistingClaim>> {
+    ) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
         let Some(select) = select_existing(rows.statements, keys) else {
             return Ok(Vec::new());
         };
         let existing = read_existing(keys, &all_rows(rows.conn, select).await?)?;
         if let Some(citus) = rows.statements.distributed() {
-            let found = keys
-                .iter()
-                .zip(&existing)
-                .filter(|(_, it)| **it != ExistingClaim::Absent);
+            let found = keys.iter().zip(&existing).filter(|(_, it)| it.is_some());
             let found = Vec::from_iter(found.map(|(key, _)| *key));
             if !found.is_empty() {
                 run::<Self>(rows.conn, citus.barrier(&found)).await?;

@@ -66,21 +66,19 @@ impl Claiming for Sqlite {
     async fn existing(
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<ExistingClaim>> {
+    ) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
         let (conn, statements) = backend.parts();
         let mut found = HashMap::with_capacity(keys.len());
         for row in select(conn, &statements.sql.existing, keys).await? {
-            let payload_hash = row.optional_bytes(1)?;
-            // An imported claim may have no time. It is a duplicate all the same.
-            let age = row.optional_age(2)?.unwrap_or_default();
-            found.insert(row.text(0)?, ExistingClaim::Claim { payload_hash, age });
+            let claim = ExistingClaim {
+                payload_hash: row.optional_bytes(1)?,
+                message_type: row.optional_text(3)?,
+                age: row.optional_age(2)?.unwrap_or_default(),
+            };
+            found.insert(row.text(0)?, claim);
         }
-        let results = keys
-            .iter()
-            .map(|key| found.remove(key.message_id.encoded()));
-        Ok(results
-            .map(|found| found.unwrap_or(ExistingClaim::Absent))
-            .collect())
+        let existing = |key: &ClaimKey<'_>| found.remove(key.message_id.encoded());
+        Ok(keys.iter().map(existing).collect())
     }
 
     async fn committed_nonce(

@@ -305,19 +305,24 @@ impl<'a> Claims<'a> {
     }
 }
 
-/// The row found under a key that could not be claimed.
+/// The claim of a message that was processed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum ExistingClaim {
-    /// There is no row. Either the purge just deleted it, or something discarded the insert.
-    Absent,
-    /// The claim of a message that was processed.
-    Claim {
-        /// The payload's hash, if one was stored.
-        payload_hash: Option<Vec<u8>>,
-        /// The age of the claim.
-        age: Duration,
-    },
+pub struct ExistingClaim {
+    /// The payload's hash, if one was stored.
+    pub payload_hash: Option<Vec<u8>>,
+    /// The message's type, if it had one.
+    pub message_type: Option<String>,
+    /// The age of the claim. An imported claim may have no time, and then counts as new.
+    pub age: Duration,
+}
+
+impl ExistingClaim {
+    /// Returns `true` if the claim was made for a message with another type or payload.
+    pub(crate) fn differs_from(&self, content: Content<'_>) -> bool {
+        content.has_other_type(self.message_type.as_deref())
+            || PayloadHash::of(&content.original.payload).differs_from(self.payload_hash.as_deref())
+    }
 }
 
 /// The result of inserting a claim.

@@ -157,12 +157,13 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
     ) -> sqlx::Result<()> {
         let (table, payload) = (self.table, &content.original.payload);
         let select = key.query::<Db>(format!(
-            "SELECT id, payload FROM {table} WHERE {BY_KEY} AND {IS_OPEN_LETTER} AND source <> $3 \
+            "SELECT id, payload, message_type FROM {table} WHERE {BY_KEY} AND {IS_OPEN_LETTER} AND source <> $3 \
              AND (NOT {retries_vary} OR {IS_BLOCKING}) ORDER BY id"
         ));
-        let mut found = None;
+        let (message_type, mut found) = (content.message_type(), None);
         for row in select.text(source).uncached().all(self.conn).await? {
-            if row.bytes(1)? == **payload || (retries_vary && found.is_none()) {
+            let is_copy = row.bytes(1)? == **payload || (retries_vary && found.is_none());
+            if is_copy && row.optional_text(2)?.as_deref() == message_type.as_deref() {
                 found = Some(row.integer::<i64>(0)?);
             }
         }
@@ -171,15 +172,14 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         // The headers say how the source read the payload, so all three belong together.
         let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET source = $1, headers = $2, payload = $3, message_type = $4, \
-             caused_by = COALESCE($5, caused_by) WHERE id = {id} AND {IS_OPEN_LETTER}"
+            "UPDATE {table} SET source = $1, headers = $2, payload = $3, caused_by = COALESCE($4, caused_by) \
+             WHERE id = {id} AND {IS_OPEN_LETTER}"
         ));
-        let (document, message_type) = (content.document(), content.message_type());
+        let document = content.document();
         let update = update
             .text(source)
             .text(&*document)
             .bytes(payload)
-            .text(message_type.as_deref())
             .id(content.caused_by);
         update.uncached().execute(self.conn).await.map(drop)
     }

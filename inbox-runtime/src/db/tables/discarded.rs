@@ -29,7 +29,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
 
     /// Returns `true` if an operator has discarded the message of `letter`, so that this copy need not be kept.
     ///
-    /// Any payload counts as a copy if the message was erased, or if its source's `retries_vary`.
+    /// Any payload counts as a copy if the message was erased. With `retries_vary`, any type does too.
     pub(crate) async fn was_discarded(
         self,
         letter: &DeadLetter<'_>,
@@ -40,10 +40,10 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         };
         // If an entry was replayed before its discard, this may be the replayed message, which is the only copy.
         let select = Query::<Db>::new(format!(
-            "SELECT id FROM {} WHERE message_id = $1 AND {IS_DISCARDED} AND ( \
+            "SELECT message_type FROM {} WHERE message_id = $1 AND {IS_DISCARDED} AND ( \
                  entry_key = $3 AND replayed_at IS NULL \
                  OR consumer_name = $2 AND {IS_BLOCKING} \
-                     AND (payload_hash = $4 OR NOT ({IS_NOT_ERASED}) OR {retries_vary})) LIMIT 1",
+                     AND (payload_hash = $4 OR NOT ({IS_NOT_ERASED}) OR {retries_vary}))",
             self.table
         ));
         let (entry_key, hash) = (
@@ -55,7 +55,14 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
             .id(letter.consumer)
             .bytes(&entry_key)
             .bytes(hash.as_bytes());
-        Ok(select.uncached().optional(self.conn).await?.is_some())
+        // The column's collation may ignore case.
+        let message_type = letter.content.message_type();
+        for row in select.uncached().all(self.conn).await? {
+            if retries_vary || row.optional_text(0)?.as_deref() == message_type.as_deref() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Stops the discarded entries with this key from blocking it, because another entry with the key is replayed.

@@ -79,6 +79,11 @@ impl<'a> Content<'a> {
         recorded.or_else(|| self.envelope.type_name().map(storable))
     }
 
+    /// Returns `true` if both this message and a row have a type, and the types differ.
+    pub(in crate::db) fn has_other_type(self, stored: Option<&str>) -> bool {
+        stored.is_some_and(|stored| self.message_type().is_some_and(|own| own != stored))
+    }
+
     /// Returns the value of the `headers` column.
     pub(in crate::db) fn document(self) -> String {
         write_document(self.original, self.needs_transform)

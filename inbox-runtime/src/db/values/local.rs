@@ -40,7 +40,6 @@ pub(crate) struct LocalOptions {
     pub(crate) is_ordered: bool,
     /// Whether a message without a key is a dead letter, as it is for a stored handler with `order_by`.
     pub(crate) needs_key: bool,
-    pub(crate) dead_letters_collisions: bool,
     /// The header in which the inbox reads the tenants of a broker's messages.
     pub(crate) tenant_header: Option<String>,
     #[serde(flatten)]

@@ -283,7 +283,7 @@ impl<Db: InboxDatabase> Session<Db> {
     pub(crate) async fn existing(
         &mut self,
         keys: &[ClaimKey<'_>],
-    ) -> sqlx::Result<Vec<ExistingClaim>> {
+    ) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
         Db::existing(&mut self.backend, keys).await
     }
 
@@ -292,7 +292,7 @@ impl<Db: InboxDatabase> Session<Db> {
         &mut self,
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
-    ) -> sqlx::Result<(Vec<ExistingClaim>, NextClaimed)> {
+    ) -> sqlx::Result<(Vec<Option<ExistingClaim>>, NextClaimed)> {
         let ahead = next.filter(|_| !self.is_on_former_primary());
         self.commit_began = Some(Instant::now());
         let skipped = Db::skip(&mut self.backend, keys, ahead).await;

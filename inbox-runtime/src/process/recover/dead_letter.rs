@@ -8,7 +8,6 @@ use inbox_core::extract::{
 
 use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
-use crate::context::Context;
 use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText,
     InboxDatabase, MessageStatus, Recipients, RowKind, Session, StoredCopy, UNKNOWN_TENANT,
@@ -22,16 +21,24 @@ use crate::process::group::Member;
 use crate::process::handler::Registered;
 use crate::process::message::Message;
 use crate::process::outcome::{Finished, Outcome, Retry};
-use crate::process::report::{guarded, report_collision, statement, storing};
+use crate::process::report::{guarded, statement, storing};
 use crate::process::transform::TransformError;
 
 const STORING: &str = "storing the dead letter";
 
-pub(crate) const BLOCKED: &str = "a message with the same id and a different payload was dead-lettered; \
-    replay at most one of them, and discard the rest";
+pub(crate) const BLOCKED: &str = "a message with the same id and another type or a different payload was \
+    dead-lettered. If the id is not unique, correct its place and replay these dead letters. If copies of one message \
+    differ, set `SourceConfig::retries_vary` and discard this one. If this is a correction, discard the first and force \
+    a replay of this one";
 
-pub(crate) const COLLISION: &str = "a message with the same id and a different payload was processed or \
-    is waiting for its next attempt; either the id is not unique, or the producer changed the message when resending it";
+const COLLISION: &str = "an earlier message has the same id and another type or a different payload, so this one was \
+    not applied. If the id is not unique, correct its place with `SourceConfig::id` or the handler's `id`, and replay \
+    these dead letters. If copies of one message differ, set `SourceConfig::retries_vary` and discard them";
+
+/// A local source has neither a place for its ids nor `retries_vary`.
+pub(crate) const LOCAL_COLLISION: &str = "an earlier local message has the same id and another type or a different \
+    payload, so this one was not applied. If the id is not unique, correct the publisher's `.id(..)`, and force a \
+    replay of this dead letter. If one message was published twice, discard it";
 
 pub(crate) const LATE: &str = "the message was created before the consumer's retention began, so it may be a \
     duplicate whose claim was purged; check the data, then discard it or force a replay";
@@ -161,7 +168,13 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
             store_under_claim(conn, session, message, key, letter).await
         }
         Some((session, _)) => store_under_claim(conn, session, message, key, letter).await,
-        None => conn.confirm_claim(key).await.and(Ok(Finished::Duplicate)),
+        None => {
+            let claim = conn.confirm_claim(key).await?;
+            match message.collides(claim.differs_from(message.content)) {
+                true => collision(conn, message, message_id).await,
+                false => Ok(Finished::Duplicate),
+            }
+        }
     }
 }
 
@@ -172,26 +185,25 @@ pub(crate) async fn finish_copy<Db: InboxDatabase>(
     key: ClaimKey<'_>,
     known: StoredCopy,
 ) -> Outcome {
-    let retries_vary = conn.cx.varying_sources.contains(message.source);
-    let (reason, text) = match (known.is_dead, known.has_other_payload) {
-        (false, false) => return Ok(Finished::Duplicate),
-        (true, true) if !retries_vary => (DeadLetterReason::Blocked, BLOCKED),
-        (true, _) => {
+    match (known.is_dead, message.collides(known.differs)) {
+        (false, false) => Ok(Finished::Duplicate),
+        (false, true) => collision(conn, message, key.message_id).await,
+        (true, false) => {
             let mut session = conn.open_transaction().await?;
-            take_copy(&mut session, message, key, retries_vary).await?;
-            return conn.commit(session).await.and(Ok(Finished::Duplicate));
+            take_copy(&mut session, message, key).await?;
+            conn.commit(session).await.and(Ok(Finished::Duplicate))
         }
-        _ if conn.cx.dead_letters_collisions_of(message.source) => {
-            (DeadLetterReason::Collision, COLLISION)
+        (true, true) => {
+            let text = FailureText::new(BLOCKED);
+            let letter = letter_of(
+                message,
+                Some(key.message_id),
+                DeadLetterReason::Blocked,
+                &text,
+            );
+            store(conn, message, &letter).await
         }
-        _ => {
-            report_collision(conn.cx, message, key, "was stored or processed before");
-            return Ok(Finished::Duplicate);
-        }
-    };
-    let text = FailureText::new(text);
-    let letter = letter_of(message, Some(key.message_id), reason, &text);
-    store(conn, message, &letter).await
+    }
 }
 
 /// Updates the dead letter of a message from a copy that needs no entry of its own.
@@ -199,10 +211,9 @@ async fn take_copy<Db: InboxDatabase>(
     session: &mut Session<Db>,
     message: &Message<'_>,
     key: ClaimKey<'_>,
-    retries_vary: bool,
 ) -> Result<(), Retry> {
     let letters = session.dead_letters();
-    let taking = letters.take_copy(key, message.source, message.content, retries_vary);
+    let taking = letters.take_copy(key, message.source, message.content, message.retries_vary);
     storing::<Db, _>(message, STORING, taking).await
 }
 
@@ -249,10 +260,8 @@ pub(super) async fn late<Db: InboxDatabase>(
     let letter = letter(member, DeadLetterReason::Late, &text);
     let finished = match member.stored_copy() {
         None => return store_under_claim(conn, session, message, key, letter).await,
-        Some(Blocked::Parked) => Finished::Parked,
-        Some(_) if drop_if_discarded(conn.cx, &mut session, message, &letter).await? => {
-            Finished::Discarded
-        }
+        Some(Blocked::Parked) => return parked_already(conn, handler, member, session).await,
+        Some(_) if drop_if_discarded(&mut session, message, &letter).await? => Finished::Discarded,
         Some(_) => {
             write(&mut session, message, &letter, ExistingEntry::Leave).await?;
             Finished::DeadLetter(letter.reason)
@@ -314,7 +323,7 @@ pub(super) async fn exhausted<Db: InboxDatabase>(
     store_under_claim(conn, session, &member.message, member.key(handler), letter).await
 }
 
-/// Finishes a message whose id has a dead letter. A copy changes nothing, and another payload gets its own entry.
+/// Finishes a message whose id has a dead letter. A copy changes nothing, and another message gets its own entry.
 pub(super) async fn blocked<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
@@ -323,16 +332,16 @@ pub(super) async fn blocked<Db: InboxDatabase>(
 ) -> Outcome {
     let (text, message) = (FailureText::new(BLOCKED), &member.message);
     let letter = letter(member, DeadLetterReason::Blocked, &text);
-    if drop_if_discarded(conn.cx, &mut session, message, &letter).await? {
+    if drop_if_discarded(&mut session, message, &letter).await? {
         return commit_without_claim(conn, session, member.key(handler))
             .await
             .and(Ok(Finished::Discarded));
     }
     // If retries vary, any payload is a copy. A leased row is still written, so that it ends.
-    if message.row.is_some() || !conn.cx.varying_sources.contains(message.source) {
+    if message.row.is_some() || !message.retries_vary {
         write(&mut session, message, &letter, ExistingEntry::Leave).await?;
     } else {
-        take_copy(&mut session, message, member.key(handler), true).await?;
+        take_copy(&mut session, message, member.key(handler)).await?;
     }
     commit_without_claim(conn, session, member.key(handler)).await?;
     log_limited!(
@@ -344,14 +353,39 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     Ok(Finished::DeadLetter(DeadLetterReason::Blocked))
 }
 
-/// Dead-letters a message whose id was processed or parked with another payload.
+/// Finishes a message whose id is already parked. A copy is dropped, because the parked one will be tried.
+pub(super) async fn parked_already<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    handler: &Registered<Db>,
+    member: &Member<'_>,
+    mut session: Session<Db>,
+) -> Outcome {
+    let (key, message) = (member.key(handler), &member.message);
+    let mut rows = session.messages();
+    let comparing = rows.differs_from_unfinished(key, message.content);
+    let differs = statement("reading the parked message", comparing).await?;
+    // Unlike a rollback, this makes the parked copy durable.
+    commit_without_claim(conn, session, key).await?;
+    // If the row has ended meanwhile, nothing shows that this was a copy of it.
+    match message.collides(differs.ok_or(Retry::ALONE)?) {
+        true => collision(conn, message, key.message_id).await,
+        false => Ok(Finished::Parked),
+    }
+}
+
+/// Dead-letters a message whose id belongs to another one, which was processed or is waiting.
 pub(super) async fn collision<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
-    member: &Member<'_>,
+    message: &Message<'_>,
+    id: StoredId<'_>,
 ) -> Outcome {
-    let text = FailureText::new(COLLISION);
-    let letter = letter(member, DeadLetterReason::Collision, &text);
-    store(conn, &member.message, &letter).await
+    let text = FailureText::new(if message.is_local {
+        LOCAL_COLLISION
+    } else {
+        COLLISION
+    });
+    let letter = letter_of(message, Some(id), DeadLetterReason::Collision, &text);
+    store(conn, message, &letter).await
 }
 
 /// Dead-letters a message whose handler ran its own COMMIT. The work may be incomplete, so an operator has to decide.
@@ -406,7 +440,7 @@ async fn store_under_claim<Db: InboxDatabase>(
     key: ClaimKey<'_>,
     mut letter: DeadLetter<'_>,
 ) -> Outcome {
-    if drop_if_discarded(conn.cx, &mut session, message, &letter).await? {
+    if drop_if_discarded(&mut session, message, &letter).await? {
         return commit_without_claim(conn, session, key)
             .await
             .and(Ok(Finished::Discarded));
@@ -441,7 +475,7 @@ async fn store<Db: InboxDatabase>(
     letter: &DeadLetter<'_>,
 ) -> Outcome {
     let mut session = conn.open_transaction().await?;
-    if drop_if_discarded(conn.cx, &mut session, message, letter).await? {
+    if drop_if_discarded(&mut session, message, letter).await? {
         return conn
             .commit_with(session, true)
             .await
@@ -470,7 +504,6 @@ async fn outcome_of<Db: InboxDatabase>(
 
 /// Returns `true` if the message is a copy of a discarded one, and needs no dead letter. Its stored row is then deleted.
 async fn drop_if_discarded<Db: InboxDatabase>(
-    cx: &Context<Db>,
     session: &mut Session<Db>,
     message: &Message<'_>,
     letter: &DeadLetter<'_>,
@@ -479,8 +512,9 @@ async fn drop_if_discarded<Db: InboxDatabase>(
     if message.rerun.is_some() || letter.reason == DeadLetterReason::HandlerCommitted {
         return Ok(false);
     }
-    let retries_vary = cx.varying_sources.contains(message.source);
-    let reading = session.dead_letters().was_discarded(letter, retries_vary);
+    let reading = session
+        .dead_letters()
+        .was_discarded(letter, message.retries_vary);
     let is_discarded = storing::<Db, _>(message, STORING, reading).await?;
     if is_discarded && let Some(row) = message.stored_row() {
         let (consumer, ordering_key) = (&row.consumer, row.kind.ordering_key());

@@ -14,7 +14,7 @@ mod reclaim;
 use futures_util::FutureExt as _;
 
 pub(crate) use self::dead_letter::{
-    BLOCKED, COLLISION, Invalid, LATE, dead_letter_invalid, dead_letter_late, finish_copy,
+    BLOCKED, Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late, finish_copy,
     log_dead_letter,
 };
 pub(crate) use self::park::{park, park_unidentified, route_row};
@@ -37,7 +37,10 @@ pub(super) async fn recover<Db: InboxDatabase>(
         Abort::UnknownCommit(error) => in_doubt::unknown_commit(conn, group, &error).await,
         Abort::Failed(failure) => failed::failed(conn, group, &failure, excuse).await,
         Abort::Blocked(why, session) => blocked(conn, group, why, *session, excuse).await,
-        Abort::Collision => dead_letter::collision(conn, &group.members[0]).await,
+        Abort::Collision => {
+            let member = &group.members[0];
+            dead_letter::collision(conn, &member.message, member.id.stored()).await
+        }
     }
 }
 
@@ -67,14 +70,11 @@ async fn blocked<Db: InboxDatabase>(
         Blocked::Late => {
             conn.roll_back(session).await;
             let session = reclaim::reclaim(conn, handler, member).await?;
-            match member.stored_copy() {
-                Some(Blocked::Parked) => park::parked_already(conn, handler, member, session).await,
-                _ => dead_letter::late(conn, handler, member, session).await,
-            }
+            dead_letter::late(conn, handler, member, session).await
         }
         Blocked::DeadLetter => dead_letter::blocked(conn, handler, member, session).await,
         Blocked::Exhausted => dead_letter::exhausted(conn, handler, member, session).await,
-        Blocked::Parked => park::parked_already(conn, handler, member, session).await,
+        Blocked::Parked => dead_letter::parked_already(conn, handler, member, session).await,
         Blocked::Undecodable(text) => {
             dead_letter::undecodable(conn, handler, member, session, &text).await
         }

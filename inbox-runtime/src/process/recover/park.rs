@@ -6,7 +6,7 @@ use inbox_core::MessageId;
 
 use super::dead_letter;
 use super::reclaim::{commit_without_claim, reclaim};
-use crate::db::{Delay, InboxDatabase, Recipients, Session, WaitingMessage};
+use crate::db::{Delay, InboxDatabase, Recipients, WaitingMessage};
 use crate::observe::HeldMessage;
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
@@ -14,7 +14,7 @@ use crate::process::group::Member;
 use crate::process::handler::Registered;
 use crate::process::message::{LeasedRow, Message};
 use crate::process::outcome::{Finished, Outcome, Retry};
-use crate::process::report::{report_collision, statement, storing};
+use crate::process::report::{statement, storing};
 
 const PARKING: &str = "parking the message";
 
@@ -34,7 +34,7 @@ pub(crate) async fn park<Db: InboxDatabase>(
         Some(Blocked::DeadLetter) => {
             return dead_letter::blocked(conn, handler, member, session).await;
         }
-        Some(_) => return parked_already(conn, handler, member, session).await,
+        Some(_) => return dead_letter::parked_already(conn, handler, member, session).await,
         None => {}
     }
     let waiting = WaitingMessage {
@@ -91,28 +91,4 @@ pub(crate) async fn route_row<Db: InboxDatabase>(
     let routing = rows.route(row.lease, &row.consumer, takers);
     let has_recipient = statement(ROUTING, routing).await?;
     conn.commit(session).await.and(Ok(has_recipient))
-}
-
-/// Finishes a message whose copy is already parked, and will be tried.
-pub(super) async fn parked_already<Db: InboxDatabase>(
-    conn: &mut Connection<'_, Db>,
-    handler: &Registered<Db>,
-    member: &Member<'_>,
-    mut session: Session<Db>,
-) -> Outcome {
-    let key = member.key(handler);
-    let parked = statement(
-        "reading the parked message",
-        session.messages().open_payload(key),
-    )
-    .await?;
-    // Unlike a rollback, this makes the parked copy durable.
-    commit_without_claim(conn, session, key).await?;
-    if parked.is_some_and(|parked| parked != member.message.content.original.payload) {
-        if conn.cx.dead_letters_collisions_of(member.message.source) {
-            return dead_letter::collision(conn, member).await;
-        }
-        report_collision(conn.cx, &member.message, key, "waits for its next attempt");
-    }
-    Ok(Finished::Parked)
 }

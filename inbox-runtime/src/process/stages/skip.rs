@@ -1,4 +1,6 @@
-//! Skips duplicates, after verifying that the claim exists and comparing its payload hash.
+//! Skips duplicates, after verifying that the claim exists and has the same type and payload.
+
+use futures_util::FutureExt as _;
 
 use crate::connection::{STATEMENT_LIMIT, with_timeout_unboxed};
 use crate::context::Context;
@@ -8,7 +10,7 @@ use crate::process::connection::Connection;
 use crate::process::failure::Abort;
 use crate::process::group::{Group, GroupClaims, Lookahead};
 use crate::process::outcome::{Finished, Retry};
-use crate::process::report::{infrastructure, report_collision, statement};
+use crate::process::report::{infrastructure, statement};
 
 const READING: &str = "reading the payload hash";
 
@@ -19,12 +21,7 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     mut session: Session<Db>,
     lookahead: &mut dyn Lookahead,
 ) -> Result<Finished, Abort<Db>> {
-    // The dead letter of a collision would need the session.
-    let next = if conn.cx.settings.dead_letter_collisions {
-        None
-    } else {
-        group.reserve_next(conn, lookahead)
-    };
+    let next = group.reserve_next(conn, lookahead);
     let skipped = {
         let (keys, claims) = (duplicates(group), next.as_ref().map(GroupClaims::as_claims));
         let limit = STATEMENT_LIMIT + conn.claim_time(claims.as_ref());
@@ -32,8 +29,12 @@ pub(in crate::process) async fn skip<Db: InboxDatabase>(
     };
     let (existing, results) = skipped.map_err(|error| infrastructure(READING, &error))?;
     conn.keep_committed(session, results);
-    compare(conn.cx, group, existing)?;
-    Ok(Finished::Duplicate)
+    let compared = compare(conn.cx, group, existing);
+    // The dead letter of a collision needs the session.
+    if let Some((session, _)) = conn.claimed_ahead.take_if(|_| compared.is_err()) {
+        conn.roll_back(session).boxed().await;
+    }
+    compared.and(Ok(Finished::Duplicate))
 }
 
 /// Checks the duplicates in a group that also has new messages, before a handler can change the session.
@@ -59,7 +60,7 @@ fn duplicates<'a, Db: InboxDatabase>(group: &Group<'a, Db>) -> Vec<ClaimKey<'a>>
 fn compare<Db: InboxDatabase>(
     cx: &Context<Db>,
     group: &mut Group<'_, Db>,
-    existing: Vec<ExistingClaim>,
+    existing: Vec<Option<ExistingClaim>>,
 ) -> Result<(), Abort<Db>> {
     let is_single = group.is_single();
     let mut existing = existing.into_iter();
@@ -69,7 +70,7 @@ fn compare<Db: InboxDatabase>(
         .filter(|member| member.is_duplicate())
     {
         let key = member.key(group.handler);
-        let Some(ExistingClaim::Claim { payload_hash, age }) = existing.next() else {
+        let Some(claim) = existing.next().flatten() else {
             log_limited!(
                 warn,
                 key.consumer,
@@ -83,19 +84,12 @@ fn compare<Db: InboxDatabase>(
             continue;
         };
         let meters = &group.handler.counters.meters;
-        meters.record_duplicate(age, cx.settings.retention.processed);
-        if !member
-            .message
-            .payload_hash()
-            .differs_from(payload_hash.as_deref())
-        {
-            continue;
-        }
-        if !cx.dead_letters_collisions_of(member.message.source) {
-            report_collision(cx, &member.message, key, "was processed before");
-        } else if is_single {
-            return Err(Abort::Collision);
-        } else {
+        meters.record_duplicate(claim.age, cx.settings.retention.processed);
+        let differs = claim.differs_from(member.message.content);
+        if member.message.collides(differs) {
+            if is_single {
+                return Err(Abort::Collision);
+            }
             member.leave(Retry::ALONE);
         }
     }

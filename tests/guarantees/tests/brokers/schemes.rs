@@ -108,7 +108,6 @@ impl Site {
             .register(rejects_once::handler())
             .state(Arc::<AtomicBool>::default())
             .register(with_steps::handler())
-            .dead_letter_collisions()
             .fast_polls();
         let manifest = builder.manifest();
         let inbox = builder.build().await.unwrap();

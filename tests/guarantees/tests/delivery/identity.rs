@@ -377,18 +377,21 @@ on_each_database!(
             .content_type("application/cloudevents+json; charset=utf-8")
         };
         sandbox.publish(binary("/eu", "1"));
+        sandbox.until_acked().await;
+        // It has the same id, but other bytes.
         sandbox.publish(structured("/eu", "1"));
         sandbox.publish(binary("/us", "1"));
         // Without length prefixes, these two would have the same key.
         sandbox.publish(structured("a:b", "c"));
         sandbox.publish(structured("a", "b:c"));
+        sandbox.until_acked().await;
         sandbox.publish(order("no-attributes"));
         sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(sandbox.ledger_total().await, 4);
         assert_eq!(sandbox.balance("acc-1").await, 400);
         assert_eq!(sandbox.claims_total().await, 4);
-        assert_eq!(sandbox.dead_letters().await, ["invalid_id"]);
+        assert_eq!(sandbox.dead_letters().await, ["collision", "invalid_id"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -76,8 +76,7 @@ on_each_database_tiered!(
                 .source("orders", sandbox.broker.queue("orders"))
                 .register(inline::handler())
                 .register(stored::handler())
-                .register(charge::handler())
-                .dead_letter_collisions();
+                .register(charge::handler());
             instances.push(inbox.start().await);
         }
         sandbox.publish(order("m-1"));

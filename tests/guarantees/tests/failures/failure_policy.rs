@@ -91,7 +91,6 @@ on_each_database_tiered!(
         let sandbox = Db::fresh(6).await;
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = parking(&sandbox, &script, charge::handler())
-            .dead_letter_collisions()
             .retry(
                 parks_at_once()
                     .first_delay(Duration::from_secs(2))

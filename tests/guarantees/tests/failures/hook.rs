@@ -156,11 +156,7 @@ fn builder(pool: &Pool<Postgres>, script: &Script) -> InboxBuilder<Postgres> {
 async fn the_hook_does_not_run_for_other_dead_letters() {
     let sandbox = Postgres::fresh(5).await;
     let script = Script::default().always("rejected", [swallow("COMMIT")]);
-    let inbox = builder(&sandbox.pool, &script)
-        .dead_letter_collisions()
-        .build()
-        .await
-        .unwrap();
+    let inbox = builder(&sandbox.pool, &script).build().await.unwrap();
     let collision = Envelope::new(r#"{"account":"acc-1","amount":1}"#).id("m-1");
     for message in [
         order("m-1"),

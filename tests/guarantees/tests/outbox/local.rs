@@ -350,7 +350,7 @@ on_each_database!(
         let other = tx.publish_bytes("booked", r#"{"account":"acc-1","amount":7}"#);
         other.local().id("m-1").message_type("Paid").await.unwrap();
         tx.commit().await.unwrap();
-        let running = books.dead_letter_collisions().start().await;
+        let running = books.start().await;
         until_finished(sandbox).await;
         running.stop().await;
         assert_eq!(sandbox.ledger().await, ["m-1"; 2]);

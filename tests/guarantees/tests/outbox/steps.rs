@@ -269,7 +269,6 @@ on_each_database_tiered!(
             .sandbox
             .publish(inbox_runtime::Envelope::new(other).id("m-1"));
         let running = inbox(&producer, &card, rejects_the_first::handler())
-            .dead_letter_collisions()
             .start()
             .await;
         producer.sandbox.until_acked().await;

@@ -159,12 +159,13 @@ on_each_database_tiered!(
         }
         fleet.deliver(&["a-1"]).await;
         fleet.expect(&["a-1"]).await;
-        // A message that was already processed is never dead-lettered.
-        fleet.sandbox.deliver(Envelope::new("{}").id("a-1")).await;
         assert_eq!(fleet.sandbox.dead_letters().await, ["no_ordering_key"; 4]);
         for text in fleet.sandbox.dead_letter_texts().await {
             assert!(text.contains("/customer"), "{text}");
         }
+        // Under the id of a processed message, the missing key is not what is wrong, for either consumer.
+        fleet.sandbox.deliver(Envelope::new("{}").id("a-1")).await;
+        assert_eq!(fleet.sandbox.dead_letters().await[4..], ["collision"; 2]);
         assert_eq!(fleet.booked("audit").await.len(), 5);
         running.stop().await;
     }

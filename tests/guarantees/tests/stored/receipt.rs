@@ -162,7 +162,7 @@ on_each_database!(
         assert_eq!(monitor.total().collisions, 2);
         assert_eq!(fleet.sandbox.dead_letters().await, [""; 0]);
 
-        let running = fleet.inbox(STORED).dead_letter_collisions().start().await;
+        let running = fleet.inbox(STORED).start().await;
         for id in ["done", "open"] {
             fleet.sandbox.deliver(another_payload(id)).await;
         }
@@ -191,7 +191,6 @@ on_each_database!(
         let gate = Gate::default();
         let running = fleet
             .inbox(STORED)
-            .dead_letter_collisions()
             .on_fail_point(gate.at(FailPoint::BeforeStore))
             .start()
             .await;

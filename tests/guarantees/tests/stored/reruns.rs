@@ -168,11 +168,7 @@ on_each_database!(
     async fn a_forced_replay_that_fails_leaves_the_first_message_processed() {
         for spec in [INLINE, STORED] {
             let (fleet, admin) = opened::<Db>().await;
-            let _running = fleet
-                .inbox(spec.max_attempts(2))
-                .dead_letter_collisions()
-                .start()
-                .await;
+            let _running = fleet.inbox(spec.max_attempts(2)).start().await;
             fleet.deliver(&["a-1"]).await;
             assert_eq!(bookings(&fleet).await, 1);
             fleet.sandbox.deliver(collision()).await;
@@ -206,7 +202,7 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn an_inline_rerun_that_was_canceled_after_losing_its_lease_does_not_commit() {
         let (fleet, admin) = opened::<Db>().await;
-        let running = fleet.inbox(INLINE).dead_letter_collisions().start().await;
+        let running = fleet.inbox(INLINE).start().await;
         fleet.deliver(&["a-1"]).await;
         fleet.sandbox.deliver(collision()).await;
         running.stop().await;

@@ -7,7 +7,7 @@ use crate::db::driver::dialect::Dialect;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::values::content::Content;
 use crate::db::values::failure_text::FailureText;
-use crate::db::values::status::IS_OPEN;
+use crate::db::values::status::MessageStatus::{Dead, Done, Stopped};
 
 /// The time until a row's next attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,16 +53,22 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         Ok(())
     }
 
-    /// Returns the payload of the unfinished row with this key.
-    pub(crate) async fn open_payload(
+    /// Returns whether the unfinished row with this key has another type or payload, or `None` if there is no such row.
+    pub(crate) async fn differs_from_unfinished(
         &mut self,
         key: ClaimKey<'_>,
-    ) -> sqlx::Result<Option<Vec<u8>>> {
+        content: Content<'_>,
+    ) -> sqlx::Result<Option<bool>> {
         let select = format!(
-            "SELECT payload FROM {} WHERE {BY_KEY} AND {IS_OPEN}",
+            "SELECT payload, message_type FROM {} WHERE {BY_KEY} AND status NOT IN ({Done}, {Dead}, {Stopped})",
             self.table
         );
-        let row = key.query::<Db>(select).optional(self.conn).await?;
-        row.map(|row| row.bytes(0)).transpose()
+        let Some(row) = key.query::<Db>(select).optional(self.conn).await? else {
+            return Ok(None);
+        };
+        let has_other_type = content.has_other_type(row.optional_text(1)?.as_deref());
+        Ok(Some(
+            has_other_type || row.bytes(0)? != content.original.payload,
+        ))
     }
 }

@@ -1,8 +1,8 @@
 //! Stores deliveries for a stored handler, with one query for known ids and one insert for the rest.
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
-use inbox_core::__internal::PayloadHash;
 use inbox_core::__internal::errors::inbox_table_error;
 
 use super::message::{NewMessage, StoredKey};
@@ -11,7 +11,8 @@ use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::tables::claim::{BY_KEY, ClaimKey, ExistingClaim, watermark};
 use crate::db::tables::position::Position;
-use crate::db::values::status::MessageStatus::{self, Dead, Done};
+use crate::db::values::content::Content;
+use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
 
 const ID_TOO_LOW: &str = "the table's sequence is behind, so a message would precede earlier ones of its ordering \
     key; `inbox check` prints the remedy";
@@ -30,8 +31,35 @@ pub(crate) enum StoreOutcome {
 pub(crate) struct StoredCopy {
     /// Whether it is a dead letter. Otherwise it is processed or unfinished.
     pub(crate) is_dead: bool,
-    /// Whether the payloads differ, which means that the id was reused or the earlier payload was discarded.
-    pub(crate) has_other_payload: bool,
+    /// Whether it has another type or payload, or its payload was discarded.
+    pub(crate) differs: bool,
+}
+
+/// A stored message or a dead letter with the id of a received message.
+struct Found {
+    status: Option<MessageStatus>,
+    payload: Option<Vec<u8>>,
+    message_type: Option<String>,
+    is_letter: bool,
+}
+
+impl Found {
+    const fn is_dead(&self) -> bool {
+        matches!(self.status, Some(Dead | Stopped))
+    }
+
+    fn has_copy_of(&self, content: Content<'_>) -> bool {
+        let (payload, message_type) = (self.payload.as_deref(), self.message_type.as_deref());
+        let has_payload = payload == Some(&content.original.payload[..]);
+        if self.is_dead() {
+            // A dead row never runs. Only its dead letter keeps the message, and that may have been replayed.
+            return self.is_letter
+                && has_payload
+                && message_type == content.message_type().as_deref();
+        }
+        let may_be_erased = self.status == Some(Done) && payload.is_some_and(<[u8]>::is_empty);
+        (has_payload || may_be_erased) && !content.has_other_type(message_type)
+    }
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
@@ -99,40 +127,44 @@ impl<Db: Storing> StoredRows<'_, Db> {
         // Not cached, because a plan made for empty tables would become slow as they grow.
         for row in select.uncached().all(self.conn).await? {
             let (id, payload) = (row.text(0)?, row.optional_bytes(2)?);
+            let message_type = row.optional_text(3)?;
             // A claim has no status, and only the hash of its payload.
-            match row.optional_bytes(1)? {
-                None => _ = claims.insert(id, payload),
-                Some(_) => rows
-                    .entry(id)
-                    .or_default()
-                    .push((MessageStatus::read(&row)?, payload)),
+            if row.optional_bytes(1)?.is_none() {
+                let claim = ExistingClaim {
+                    payload_hash: payload,
+                    message_type,
+                    age: Duration::ZERO,
+                };
+                claims.insert(id, claim);
+            } else {
+                rows.entry(id).or_default().push(Found {
+                    status: MessageStatus::read(&row)?,
+                    payload,
+                    message_type,
+                    is_letter: row.flag(4)?,
+                });
             }
         }
         let keys = Vec::from_iter(batch.iter().map(|one| one.message.key));
         for (key, found) in keys.iter().zip(Db::find_other_claims(self, &keys).await?) {
-            if let ExistingClaim::Claim { payload_hash, .. } = found {
-                claims.insert(key.message_id.encoded().to_owned(), payload_hash);
-            }
+            claims.extend(found.map(|claim| (key.message_id.encoded().to_owned(), claim)));
         }
         let timed = keys.into_iter().find(ClaimKey::has_created_at);
         let watermark = watermark::<Db>(self.conn, self.statements, timed).await?;
         let known = |received: &NewMessage<'_>| {
             let WaitingMessage { key, content, .. } = received.message;
-            let by_claim = claims.get(key.message_id.encoded()).map(|hash| StoredCopy {
-                is_dead: false,
-                has_other_payload: PayloadHash::of(&content.original.payload)
-                    .differs_from(hash.as_deref()),
-            });
-            let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|copies| StoredCopy {
-                is_dead: copies.iter().any(|(status, _)| *status == Some(Dead)),
-                has_other_payload: copies.iter().all(|(status, payload)| {
-                    let may_be_erased =
-                        *status == Some(Done) && payload.as_ref().is_some_and(Vec::is_empty);
-                    !may_be_erased && payload.as_deref() != Some(&content.original.payload[..])
-                }),
+            let by_claim = claims
+                .get(key.message_id.encoded())
+                .map(|claim| StoredCopy {
+                    is_dead: false,
+                    differs: claim.differs_from(content),
+                });
+            let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|found| StoredCopy {
+                is_dead: found.iter().any(Found::is_dead),
+                differs: !found.iter().any(|it| it.has_copy_of(content)),
             }));
-            // A dead letter with another payload says nothing about this message.
-            let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.has_other_payload);
+            // The dead letter of another message says nothing about this one.
+            let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.differs);
             match copy {
                 _ if is_unknown && key.is_below(watermark) => StoreOutcome::Late,
                 Some(copy) => StoreOutcome::Known(copy),

@@ -92,7 +92,7 @@ impl<'a> DeadLetter<'a> {
         self.consumer.zip(self.valid_id())
     }
 
-    /// Hashes the consumer or recipients, the id and the payload, so that a second copy reopens the entry.
+    /// Hashes the consumer or recipients, the id, the type and the payload, so that a second copy reopens the entry.
     ///
     /// The source counts only without a consumer or a valid id, because its rules may then still decide them.
     ///
@@ -114,7 +114,8 @@ impl<'a> DeadLetter<'a> {
             _ => (b"random", &fastrand::u128(..).to_be_bytes()),
         };
         let source = self.key().map_or(self.source, |_| "");
-        let parts: [&[u8]; 5] = [
+        let message_type = self.content.message_type();
+        let parts: [&[u8]; 6] = [
             source.as_bytes(),
             self.consumer
                 .or(self.recipients)
@@ -122,6 +123,7 @@ impl<'a> DeadLetter<'a> {
                 .as_bytes(),
             kind,
             id,
+            message_type.as_deref().unwrap_or_default().as_bytes(),
             &self.content.original.payload,
         ];
         for part in parts {

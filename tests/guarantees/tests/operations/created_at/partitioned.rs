@@ -121,12 +121,7 @@ async fn a_drop_affects_no_other_consumer_and_is_never_undone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_collision_is_detected_and_a_forced_replay_runs_it_even_during_a_drop() {
     let timeline = Timeline::daily().await;
-    let _running = timeline
-        .inbox()
-        .register(charge::handler())
-        .dead_letter_collisions()
-        .start()
-        .await;
+    let _running = timeline.inbox().register(charge::handler()).start().await;
     let messages = [timeline.recent("m-1"), timeline.old("m-2")];
     timeline.deliver(messages.clone()).await;
     timeline.deliver(messages.map(with_other_payload)).await;

@@ -138,7 +138,6 @@ pub(super) fn builder<Db: TestDatabase>(
         .source("local", SourceConfig::local())
         .relay(Rejecting(sandbox.broker.clone(), release))
         .broker_name("main")
-        .dead_letter_collisions()
         .retention(retention)
         .state(release)
         .fast_polls()
