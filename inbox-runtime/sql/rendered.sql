@@ -117,15 +117,12 @@ WITH examined AS MATERIALIZED (
                 WHERE letter.message_id = old.message_id
                     AND (
                         NOT (letter.status IN ('replayed', 'discarded', 'superseded'))
-                            OR (
-                                letter.consumer_name IS NULL
-                                    AND 0 < (
-                                        SELECT count(*)
-                                        FROM "public"."inbox_messages" AS queued
-                                        WHERE queued.origin_id = letter.id
-                                            AND queued.origin = 'replayed'
-                                            AND queued.message_id IS NULL
-                                    )
+                            OR 0 < (
+                                SELECT count(*)
+                                FROM "public"."inbox_messages" AS queued
+                                WHERE queued.origin_id = letter.id
+                                    AND queued.origin = 'replayed'
+                                    AND queued.message_id IS NULL
                             )
                     )
                     AND COALESCE(letter.consumer_name, old.consumer_name) = old.consumer_name
@@ -186,15 +183,12 @@ WITH examined AS MATERIALIZED (
                     WHERE letter.message_id = old.message_id
                         AND (
                             NOT (letter.status IN ('replayed', 'discarded', 'superseded'))
-                                OR (
-                                    letter.consumer_name IS NULL
-                                        AND 0 < (
-                                            SELECT count(*)
-                                            FROM "public"."inbox_messages" AS queued
-                                            WHERE queued.origin_id = letter.id
-                                                AND queued.origin = 'replayed'
-                                                AND queued.message_id IS NULL
-                                        )
+                                OR 0 < (
+                                    SELECT count(*)
+                                    FROM "public"."inbox_messages" AS queued
+                                    WHERE queued.origin_id = letter.id
+                                        AND queued.origin = 'replayed'
+                                        AND queued.message_id IS NULL
                                 )
                         )
                         AND COALESCE(letter.consumer_name, old.consumer_name) = old.consumer_name
@@ -303,15 +297,12 @@ WITH examined AS MATERIALIZED (
                 WHERE letter.message_id = old.message_id
                     AND (
                         NOT (letter.status IN ('replayed', 'discarded', 'superseded'))
-                            OR (
-                                letter.consumer_name IS NULL
-                                    AND 0 < (
-                                        SELECT count(*)
-                                        FROM "public"."inbox_messages" AS queued
-                                        WHERE queued.origin_id = letter.id
-                                            AND queued.origin = 'replayed'
-                                            AND queued.message_id IS NULL
-                                    )
+                            OR 0 < (
+                                SELECT count(*)
+                                FROM "public"."inbox_messages" AS queued
+                                WHERE queued.origin_id = letter.id
+                                    AND queued.origin = 'replayed'
+                                    AND queued.message_id IS NULL
                             )
                             OR letter.status = 'replayed' AND letter.erased_at IS NULL
                     )
@@ -382,7 +373,7 @@ FROM examined;
 
 -- `move_needed_claims` saves claims before their partition is dropped.
 INSERT INTO "public"."inbox_processed_messages" (
-    message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, response, rerun, received_at
+    message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, rerun, received_at
 )
 SELECT claim.*
 FROM (
@@ -400,15 +391,7 @@ FROM (
         AND (status = 'pending' OR claimed_at IS NOT NULL OR (ordering_key IS NOT NULL AND status >= 'pending'))
 ) AS needed,
     LATERAL (
-        SELECT message_id,
-            consumer_name,
-            message_type,
-            correlation_id,
-            payload_hash,
-            claim_nonce,
-            response,
-            rerun,
-            received_at
+        SELECT message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, rerun, received_at
         FROM expired_partition
         WHERE created_at = needed.created_at AND message_id = needed.message_id LIMIT 1
     ) AS claim

@@ -340,11 +340,9 @@ impl Action {
 
 /// Returns `true` if the reason of an open dead letter rules out a normal replay.
 pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
-    entry.reason.keeps_claim()
-        || matches!(
-            entry.reason,
-            DeadLetterReason::Late | DeadLetterReason::EscapedWrites
-        )
+    use DeadLetterReason::{Collision, EscapedWrites, HandlerCommitted, Late};
+    matches!(entry.reason, HandlerCommitted | EscapedWrites | Late)
+        || (entry.reason == Collision && entry.rerun.is_some())
 }
 
 /// Returns a clause that names the other consumers that a pause stops, if there are any.

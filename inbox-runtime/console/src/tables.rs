@@ -484,15 +484,16 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
              JSON, list the place of its type first in the source's `message_type`, then replay it."
         }
         R::Blocked => {
-            "Another dead letter has the same message id. Discard the wrong one and replay the other."
+            "Another dead letter has the same message id. A replay reads the id again, which helps once you have \
+             corrected its place. To run this message under the same id, discard the other one and force a replay."
         }
         R::HandlerCommitted | R::EscapedWrites => {
             "The handler may have committed only some of its writes. Check the data, then force a replay or discard \
              the message."
         }
         R::Collision => {
-            "A different message with the same id was processed. Fix the producer, then force a replay or discard \
-             this message."
+            "Another message has the same id. A replay reads the id again, which helps once you have corrected its \
+             place. A forced replay runs this message under the same id. If it is only a copy, discard it."
         }
         R::Late => {
             "This message is too old to be checked for duplicates. If your data shows that it was never processed, \

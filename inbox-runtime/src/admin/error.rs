@@ -108,10 +108,23 @@ pub enum AdminError {
         /// Why a replay is not safe.
         explanation: &'static str,
     },
+    /// A forced bulk replay has left out a dead letter, because it never runs a message that may have taken effect.
+    #[error(
+        "dead letter {id} (`{reason}`) cannot be replayed in bulk, because {explanation}; check the data, and either \
+         discard it or repeat the command with its id in place of `--all` and the filter"
+    )]
+    NeedsOwnReplay {
+        /// The id of the dead letter.
+        id: i64,
+        /// The [reason](super::DeadLetterEntry::reason) why the message was dead-lettered.
+        reason: super::DeadLetterReason,
+        /// Why a replay is not safe.
+        explanation: &'static str,
+    },
     /// Another open dead letter has the same consumer and message id. Only one of them can be processed.
     #[error(
         "dead letter {id} cannot be replayed: dead letter {other} is open with the same consumer and message id; \
-         discard one of them"
+         discard the wrong one or, if the id is not unique, correct its place and replay dead letter {other} first"
     )]
     Conflict {
         /// The id of the dead letter that was to be replayed.
@@ -275,6 +288,7 @@ impl AdminError {
             self,
             Self::DeadLetterNotFound { .. }
                 | Self::NeedsForce { .. }
+                | Self::NeedsOwnReplay { .. }
                 | Self::Erased { .. }
                 | Self::Conflict { .. }
                 | Self::Changed { .. }

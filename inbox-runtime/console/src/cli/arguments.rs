@@ -244,7 +244,7 @@ pub(super) enum DeadLetters {
         #[command(flatten)]
         target: Target,
         /// Replay even if the message was or may have been processed, is late, or has no valid creation time. This may
-        /// apply the message twice. With --all, only dead letters without a consumer or valid id are forced
+        /// apply the message twice. With --all, it only accepts that claims may have expired
         #[arg(long)]
         force: bool,
     },

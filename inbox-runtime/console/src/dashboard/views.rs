@@ -231,14 +231,19 @@ async fn dead_letter<Db: InboxDatabase>(
         .envelope()
         .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
     let is_processed = admin.dead_letters().is_processed(entry).await?;
-    let has_invalid_time = entry.reason == DeadLetterReason::InvalidCreatedAt;
+    let can_be_forced = needs_force(entry)
+        || is_processed.is_none()
+        || matches!(
+            entry.reason,
+            DeadLetterReason::Collision | DeadLetterReason::Blocked
+        );
     let content = html! {
         div.heading {
             h1 { (title) }
             @if entry.is_open() && !needs_force(entry) {
                 (button(request, "Replay", "replay", Some(id)))
             }
-            @if entry.is_open() && (needs_force(entry) || has_invalid_time || is_processed.is_none()) {
+            @if entry.is_open() && can_be_forced {
                 (button(request, "Force replay…", "force-replay", Some(id)))
             }
             (button(request, "Discard…", "discard", Some(id)))

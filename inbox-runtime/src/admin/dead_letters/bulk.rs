@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::change::{Force, Record, can_join, subject};
 use super::handle::{DeadLetters, ReplayOutcome};
 use crate::admin::{AdminError, BulkReport, CanChange, Filter, Progress};
-use crate::db::{ClaimKey, DeadLetterEntry, DeadLetterReason, InboxDatabase, Session};
+use crate::db::{DeadLetterEntry, DeadLetterReason, InboxDatabase, Session};
 
 const PAGE_SIZE: u32 = 1_000;
 
@@ -31,6 +31,8 @@ struct Bulk<'a, Db: InboxDatabase, R: CanChange> {
     session: Option<Session<Db>>,
     group_size: usize,
     report: BulkReport,
+    /// The dead letters that wait for later ones with their id to be replayed. `None` during their second try.
+    conflicts: Option<Vec<DeadLetterEntry>>,
     total: u64,
     progress: &'a mut (dyn FnMut(Progress) + Send),
 }
@@ -52,6 +54,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             session: None,
             group_size: 1,
             report: BulkReport::default(),
+            conflicts: Some(Vec::new()),
             total: self.count(filter).await?,
             progress,
         };
@@ -68,7 +71,7 @@ impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
             let mut page = self.list(&filter).await?;
             page.retain(|entry| entry.id.0 <= newest);
             let Some(last) = page.last() else {
-                return Ok(());
+                break;
             };
             filter = filter.after(last.id.0);
             page.sort_by(|one, other| one.consumer.cmp(&other.consumer));
@@ -81,6 +84,10 @@ impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
                 self.change_group(group).await?;
             }
         }
+        for entry in self.conflicts.take().unwrap_or_default() {
+            self.change_group(&[entry]).await?;
+        }
+        Ok(())
     }
 
     async fn list(&mut self, filter: &Filter) -> Result<Vec<DeadLetterEntry>, AdminError> {
@@ -117,6 +124,9 @@ impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
                 match self.change_alone(entry).await {
                     Ok(true) => self.report.changed += 1,
                     Ok(false) => self.report.skipped += 1,
+                    Err(AdminError::Conflict { .. }) if let Some(later) = &mut self.conflicts => {
+                        later.push(entry.clone());
+                    }
                     Err(error) if error.concerns_one_entry() => {
                         self.report.errors.push((entry.id, error))
                     }
@@ -146,11 +156,6 @@ impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
                     let result = match change {
                         Change::Replay(_) if group.iter().any(is_late) => Ok(false),
                         Change::Replay(force) => {
-                            let force = if group.iter().all(may_force) {
-                                force
-                            } else {
-                                Force::No
-                            };
                             let replaying = letters.try_replay(session, group, force);
                             replaying.await.map(|it| it == ReplayOutcome::Queued)
                         }
@@ -182,7 +187,6 @@ impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
                         match change {
                             Change::Replay(_) if is_late(entry) => Ok(false),
                             Change::Replay(force) => {
-                                let force = if may_force(entry) { force } else { Force::No };
                                 let outcome = letters.find_and_replay(session, id, force).await?;
                                 Ok(outcome == ReplayOutcome::Queued)
                             }
@@ -225,9 +229,4 @@ impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
 
 fn is_late(entry: &DeadLetterEntry) -> bool {
     entry.reason == DeadLetterReason::Late
-}
-
-/// Dead letters with a consumer and a valid id can only be forced one at a time.
-fn may_force(entry: &DeadLetterEntry) -> bool {
-    entry.is_open() && ClaimKey::of_forced_replay(entry).is_none()
 }

@@ -3,6 +3,8 @@
 //! A transaction changes one dead letter, or a [group](can_join) of them. Each gets the same checks either way. A group
 //! changes all of its dead letters or none, and only a single one gets a meaningful result if it is not changed.
 
+use std::time::Duration;
+
 use inbox_core::Envelope;
 
 use super::handle::{DeadLetters, ReplayOutcome};
@@ -19,7 +21,35 @@ use crate::db::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::admin) enum Force {
     No,
+    /// Accepts only that the claim of a copy may have expired.
+    Bulk,
     Yes,
+}
+
+impl Force {
+    /// Returns the key under which a replay is queued. Without one, the message gets its id when it runs.
+    fn key(self, entry: &DeadLetterEntry) -> Option<ClaimKey<'_>> {
+        match self {
+            Self::Yes => ClaimKey::of_forced_replay(entry),
+            _ => ClaimKey::of_dead_letter(entry).filter(|_| !entry.has_taken_id()),
+        }
+    }
+
+    const fn too_weak(self, entry: &DeadLetterEntry, explanation: &'static str) -> AdminError {
+        let (id, reason) = (entry.id.0, entry.reason);
+        match self {
+            Self::No => AdminError::NeedsForce {
+                id,
+                reason,
+                explanation,
+            },
+            _ => AdminError::NeedsOwnReplay {
+                id,
+                reason,
+                explanation,
+            },
+        }
+    }
 }
 
 /// What a discard does with the record that keeps copies of the message from running.
@@ -106,10 +136,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         entries: &[DeadLetterEntry],
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
-        let key_of = |entry| match force {
-            Force::No => ClaimKey::of_dead_letter(entry),
-            Force::Yes => ClaimKey::of_forced_replay(entry),
-        };
+        let key_of = |entry| force.key(entry);
         entries
             .iter()
             .try_for_each(|entry| check_force(entry, force))?;
@@ -133,6 +160,10 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             }
             let locked = lock(session, entry, entries).await?;
             check_force(&locked, force)?;
+            // A copy or a replay has reopened it with another reason, so the wrong claim is held, or none.
+            if locked.has_taken_id() != entry.has_taken_id() {
+                return Err(AdminError::busy(&subject(id), None));
+            }
             all_locked.push((locked, key_of(entry)));
         }
         let by = self.admin.role.name();
@@ -267,9 +298,13 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
 /// Claims that are made together need the same consumer and table, and distinct ids. A rerun's claim is made alone.
 pub(super) fn can_join(group: &[DeadLetterEntry], entry: &DeadLetterEntry) -> bool {
     let kind = |it: &DeadLetterEntry| {
-        let has_keys =
-            [ClaimKey::of_dead_letter(it), ClaimKey::of_forced_replay(it)].map(|key| key.is_some());
-        (has_keys, it.is_open(), it.created_at.is_some())
+        let has_key = ClaimKey::of_dead_letter(it).is_some();
+        (
+            has_key,
+            it.has_taken_id(),
+            it.is_open(),
+            it.created_at.is_some(),
+        )
     };
     let id = |it| ClaimKey::of_dead_letter(it).map(|key| key.message_id);
     entry.rerun.is_none()
@@ -307,10 +342,15 @@ async fn queue<Db: InboxDatabase>(
         Requeued::AlreadyQueued => return Ok(false),
         requeued => requeued == Requeued::WasDone,
     };
-    if force == Force::No
-        && let Some(explanation) = risk_of_repeating(session, entry, was_done).await?
+    if force != Force::Yes
+        && let Some(explanation) = risk_of_repeating(entry, was_done)
     {
-        return Err(needs_force(entry, explanation));
+        return Err(force.too_weak(entry, explanation));
+    }
+    if force == Force::No && key.is_none() && may_have_expired(session, entry).await? {
+        let explanation = "its id is read again, so a copy may have been processed under a claim that is now older \
+            than the retention and has expired";
+        return Err(force.too_weak(entry, explanation));
     }
     session.dead_letters().mark_replayed(entry.id.0, by).await?;
     if let Some(key) = key {
@@ -323,6 +363,9 @@ async fn queue<Db: InboxDatabase>(
             session.messages().set_rerun(entry.id.0, key, &name).await?;
         }
         session.withdraw_claim(key).await?;
+    } else if let Some(taken) = ClaimKey::of_dead_letter(entry) {
+        // A stored message has left a dead row under the old id.
+        session.messages().remove_dead(taken).await?;
     }
     Ok(true)
 }
@@ -346,48 +389,44 @@ fn check_force(entry: &DeadLetterEntry, force: Force) -> Result<(), AdminError> 
     match entry.reason {
         _ if entry.discarded_at.is_some() => Err(AdminError::DeadLetterNotFound { id: entry.id.0 }),
         _ if entry.is_erased => Err(AdminError::Erased { id: entry.id.0 }),
-        reason if reason.keeps_claim() && entry.is_open() && force == Force::No => {
+        _ if force == Force::Yes || entry.has_taken_id() => Ok(()),
+        reason if reason.keeps_claim() && entry.is_open() => {
             let explanation = if reason == DeadLetterReason::HandlerCommitted {
                 "its handler committed the transaction, so some or all of its writes may already exist"
             } else {
-                "a message with the same id and a different payload was processed"
+                "another message with its id was processed, and an earlier forced replay has failed"
             };
-            Err(needs_force(entry, explanation))
+            Err(force.too_weak(entry, explanation))
         }
         _ => Ok(()),
     }
 }
 
 /// Explains why a message may have been processed although no claim was found.
+fn risk_of_repeating(entry: &DeadLetterEntry, was_done: bool) -> Option<&'static str> {
+    Some(match entry.reason {
+        _ if !entry.is_open() => "it was already replayed, and may have been processed",
+        DeadLetterReason::Late => {
+            "it arrived after the retention, so a copy may have been processed and forgotten"
+        }
+        DeadLetterReason::Unknown => {
+            "a later version gave it a reason that this one does not know, so it may have taken effect"
+        }
+        DeadLetterReason::EscapedWrites => {
+            "its handler wrote outside the transaction, so some or all of its writes may already exist"
+        }
+        _ if was_done => "a stored message with the same id was processed",
+        _ => return None,
+    })
+}
+
+/// Returns `true` if the purge may have removed the claim that a message will meet once it has its id.
 ///
-/// A missing claim proves nothing unless the purge had to keep it, which it does for an open dead letter with the
-/// claim's consumer and id.
-async fn risk_of_repeating<Db: InboxDatabase>(
+/// The purge keeps only the claim with the consumer and the id that an open dead letter has recorded.
+async fn may_have_expired<Db: InboxDatabase>(
     session: &mut Session<Db>,
     entry: &DeadLetterEntry,
-    was_done: bool,
-) -> sqlx::Result<Option<&'static str>> {
-    if !entry.is_open() {
-        return Ok(Some("it was already replayed, and may have been processed"));
-    }
-    if entry.reason == DeadLetterReason::Late {
-        return Ok(Some(
-            "it arrived after the retention, so a copy may have been processed and forgotten",
-        ));
-    }
-    if entry.reason == DeadLetterReason::Unknown {
-        return Ok(Some(
-            "a later version gave it a reason that this one does not know, so it may have taken effect",
-        ));
-    }
-    if entry.reason == DeadLetterReason::EscapedWrites {
-        return Ok(Some(
-            "its handler wrote outside the transaction, so some or all of its writes may already exist",
-        ));
-    }
-    if ClaimKey::of_dead_letter(entry).is_some() {
-        return Ok(was_done.then_some("a stored message with the same id was processed"));
-    }
+) -> sqlx::Result<bool> {
     let now = Db::now(session.tx()).await?;
     let age = now
         .duration_since(entry.first_failed_at)
@@ -412,25 +451,19 @@ async fn risk_of_repeating<Db: InboxDatabase>(
     let is_expired = |row: &ConsumerRow| {
         // After a reset, the retention is unknown until a process records it again.
         row.retention.processed.is_none_or(|kept| {
-            // When this copy arrived, the claim of an earlier one may have been almost as old as the retention.
-            let oldest_claim = entry.first_failed_at.checked_sub(kept);
+            // When this copy arrived, the claim of an earlier one may have been almost as old as the retention. But if
+            // its id was taken, so was theirs, and only a later copy can have been claimed under a corrected one.
+            let earlier = if entry.has_taken_id() {
+                Duration::ZERO
+            } else {
+                kept
+            };
+            let oldest_claim = entry.first_failed_at.checked_sub(earlier);
             age >= kept || row.watermark > oldest_claim
         })
     };
     let rows = session.consumers().all().await?;
-    let has_expired = rows.iter().any(|row| may_take_it(row) && is_expired(row));
-    Ok(has_expired.then_some(
-        "it has no consumer or valid id, so a copy may have been processed under a claim that is now older than the \
-         retention and has expired",
-    ))
-}
-
-fn needs_force(entry: &DeadLetterEntry, explanation: &'static str) -> AdminError {
-    AdminError::NeedsForce {
-        id: entry.id.0,
-        reason: entry.reason,
-        explanation,
-    }
+    Ok(rows.iter().any(|row| may_take_it(row) && is_expired(row)))
 }
 
 pub(super) fn subject(id: i64) -> String {

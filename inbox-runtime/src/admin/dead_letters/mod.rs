@@ -207,16 +207,19 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
     /// mode, the message runs before the other waiting messages with the same ordering key.
     ///
+    /// The id of a `collision` or a `blocked` dead letter is read again too, and these keep no order. If the id still
+    /// belongs to another message, the dead letter reopens.
+    ///
     /// `id` is the dead letter's id, not the message id.
     ///
     /// # Errors
     ///
     /// Returns [`AdminError::NeedsForce`] if the replay could apply the message twice:
     ///
-    /// - The reason is `handler_committed`, `escaped_writes` or `collision`.
+    /// - The reason is `handler_committed` or `escaped_writes`.
     /// - The dead letter was already replayed, or a stored copy was processed, and no claim is found.
-    /// - The dead letter has no consumer or no valid id, so the purge could not keep the claim of a processed copy, and
-    ///   claims may have expired since it failed.
+    /// - The id is read again, so the purge could not keep the claim of a processed copy, and claims may have expired
+    ///   since it failed.
     /// - The message is [late](super::DeadLetterReason::Late).
     ///
     /// Returns [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns
@@ -236,7 +239,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// **This gives up the exactly-once guarantee for this message**, so check your data first:
     ///
     /// - If the reason is `handler_committed`, the writes that the handler committed are applied again.
-    /// - If the reason is `collision`, both messages are processed. Later copies of either one are duplicates.
+    /// - If the reason is `collision`, both messages are processed under the same id.
     /// - If an earlier replay or a copy was processed, the message is applied again.
     ///
     /// In these cases the replay is a *rerun*. The messages that it publishes get new ids, so the next service processes
@@ -267,7 +270,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     ///
     /// A record with the payload's hash stays for [`Retention::processed`](crate::config::Retention::processed), and
     /// holds back copies as the open dead letter did. An equal copy is acknowledged and counted as a duplicate. One
-    /// with another payload becomes a `blocked` dead letter. To let a producer send the message again, use
+    /// with another type or payload becomes a `blocked` dead letter. To let a producer send the message again, use
     /// [`forget`](Self::forget).
     ///
     /// A replay that is already queued still runs. If the message was blocking an ordering key, the key is unblocked.
@@ -367,10 +370,12 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         self.replay_matching(filter, &mut progress, Force::No).await
     }
 
-    /// Like [`replay_all`](Self::replay_all), but forces the open dead letters that have no consumer or no valid id.
+    /// Like [`replay_all`](Self::replay_all), but accepts that claims may have expired for messages whose id is read
+    /// again.
     ///
     /// Such a message is still a duplicate if it has a claim. **If a copy was processed and its claim has expired, the
-    /// message is applied twice.** Other dead letters can only be [forced](Self::force_replay) one at a time.
+    /// message is applied twice.** This never starts a rerun. A dead letter that needs one is reported as
+    /// [`AdminError::NeedsOwnReplay`], and can only be [forced](Self::force_replay) by its id.
     ///
     /// # Errors
     ///
@@ -393,7 +398,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     where
         R: CanChange,
     {
-        self.replay_matching(filter, &mut progress, Force::Yes)
+        self.replay_matching(filter, &mut progress, Force::Bulk)
             .await
     }
 
@@ -411,7 +416,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         let filter = &self.admin.resolve_ids(filter).await?;
         let action = match force {
             Force::No => format!("replay dead letters ({filter})"),
-            Force::Yes => format!("force-replay dead letters ({filter})"),
+            _ => format!("force-replay dead letters ({filter})"),
         };
         let work = self.change_all(filter, Change::Replay(force), progress);
         self.admin.audited(action, work, ToString::to_string).await

@@ -443,13 +443,13 @@ pub(in crate::db) fn is_in_scope<Db: Dialect>(
 /// version counts as unfinished, however old the row is.
 pub(in crate::db) fn is_needed(rows: PurgeTarget, tables: &TableNames) -> String {
     let is_not_closed = &*format!("NOT (letter.{IS_CLOSED_LETTER})");
-    // A dead letter without a consumer is closed while its replay waits to be identified. That row has no id yet, so
-    // only the entry shows which claim must stay to make it a duplicate.
+    // A dead letter is closed while its replay waits to be identified. That row has no id yet, so only the entry shows
+    // which claim must stay to make it a duplicate or a collision.
     // With EXISTS, PostgreSQL could read the whole table to hash it.
     let is_open_or_queued = format!(
-        "{is_not_closed} OR (letter.consumer_name IS NULL AND 0 < ( \
+        "{is_not_closed} OR 0 < ( \
              SELECT count(*) FROM {messages} AS queued \
-             WHERE {IS_REPLAY_OF_LETTER}))",
+             WHERE {IS_REPLAY_OF_LETTER})",
         messages = tables.messages,
     );
     let is_not_done = &*format!("AND waiting.status <> {Done}");

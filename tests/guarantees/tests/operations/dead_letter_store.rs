@@ -630,10 +630,13 @@ on_each_database_tiered!(
         ] {
             let id = keeper.keep(reason, &order(message)).await;
             process(&sandbox, message).await;
-            let error = dead_letters.replay(id).await.unwrap_err();
-            assert!(matches!(error, AdminError::NeedsForce { .. }), "{error:?}");
-            for word in [&id.to_string(), reason.as_str(), "force_replay"] {
-                assert!(error.to_string().contains(word), "{error}");
+            // A normal replay of a collision reads its id again instead.
+            if reason != DeadLetterReason::Collision {
+                let error = dead_letters.replay(id).await.unwrap_err();
+                assert!(matches!(error, AdminError::NeedsForce { .. }), "{error:?}");
+                for word in [&id.to_string(), reason.as_str(), "force_replay"] {
+                    assert!(error.to_string().contains(word), "{error}");
+                }
             }
             assert!(dead_letters.get(id).await.unwrap().entry.is_open());
             assert_eq!(sandbox.claims(message).await, 1);
@@ -652,10 +655,10 @@ on_each_database_tiered!(
                 dead_letters.force_replay(id).await.unwrap(),
                 ReplayOutcome::AlreadyQueued
             );
-            assert_eq!(
-                dead_letters.replay(id).await.unwrap(),
-                ReplayOutcome::Duplicate
-            );
+            if reason != DeadLetterReason::Collision {
+                let again = dead_letters.replay(id).await.unwrap();
+                assert_eq!(again, ReplayOutcome::Duplicate);
+            }
         }
         // A rejected replay does not withdraw the claim.
         let id = keeper.keep(DeadLetterReason::Rejected, &order("m-3")).await;
@@ -720,15 +723,15 @@ on_each_database_tiered!(
                 &Envelope::new("second").id("m-1"),
             )
             .await;
-        for (id, other) in [(first, second), (second, first)] {
-            for refused in [
-                dead_letters.replay(id).await,
-                dead_letters.force_replay(id).await,
-            ] {
-                let error = refused.unwrap_err();
-                assert!(matches!(error, AdminError::Conflict { .. }), "{error:?}");
-                assert!(error.to_string().contains(&other.to_string()), "{error}");
-            }
+        // A normal replay of the blocked one would read its id again.
+        for (refused, other) in [
+            (dead_letters.replay(first).await, second),
+            (dead_letters.force_replay(first).await, second),
+            (dead_letters.force_replay(second).await, first),
+        ] {
+            let error = refused.unwrap_err();
+            assert!(matches!(error, AdminError::Conflict { .. }), "{error:?}");
+            assert!(error.to_string().contains(&other.to_string()), "{error}");
         }
         assert_eq!(
             sandbox.attempts("m-1").await,
@@ -742,7 +745,7 @@ on_each_database_tiered!(
             "the attempts still apply to the other dead letter"
         );
         assert_eq!(
-            dead_letters.replay(second).await.unwrap(),
+            dead_letters.force_replay(second).await.unwrap(),
             ReplayOutcome::Queued
         );
         assert_eq!(
@@ -942,7 +945,7 @@ on_each_database_tiered!(
         // Each of these is in the middle of a group: a duplicate, a conflict, and a stored copy that was processed.
         process(&sandbox, "m-20").await;
         let copy = Envelope::new("other").id("m-50");
-        let other = keeper.keep(DeadLetterReason::Blocked, &copy).await;
+        let other = keeper.keep(DeadLetterReason::Rejected, &copy).await;
         let done = "INSERT INTO inbox_messages (message_id, consumer_name, source, headers, payload, status)
             VALUES ('m-90', 'billing', 'orders', '{}', '', 'done')";
         sandbox.run(done).await;
@@ -980,7 +983,8 @@ on_each_database_tiered!(
         );
         assert_eq!((queued + report.changed, report.skipped), (157, 1));
         let failed = Vec::from_iter(report.errors.iter().map(|(id, _)| i64::from(*id)));
-        assert_eq!(failed, [all[50], all[90], other], "{report:?}");
+        // Conflicts are tried again at the end.
+        assert_eq!(failed, [all[90], all[50], other], "{report:?}");
         assert_eq!(
             sandbox.claims_total().await,
             1,

@@ -1,4 +1,5 @@
-//! Messages that wait before their id is known: because a transform is down, or as the replay of an invalid message.
+//! Messages that wait before their id is known: because a transform is down, or as the replay of a message whose id was
+//! invalid or taken.
 //!
 //! Each consumer gets its own row, which is identified like a delivery when it runs, and is then deleted.
 //!
@@ -79,10 +80,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let letters = &Db::table_names(self.statements).dead_letters;
         let origin = Origin::Replayed(entry.id.0);
-        let select = origin.query::<Db>(format!(
-            "SELECT id FROM {table} WHERE origin = $1 AND origin_id = $2 LIMIT 1"
-        ));
-        if select.optional(self.conn).await?.is_some() {
+        if self.has_unidentified_replay(entry).await? {
             return Ok(false);
         }
         let mut recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
@@ -114,6 +112,17 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 .await?;
         }
         Ok(true)
+    }
+
+    pub(in crate::db) async fn has_unidentified_replay(
+        &mut self,
+        entry: &DeadLetterEntry,
+    ) -> sqlx::Result<bool> {
+        let select = Origin::Replayed(entry.id.0).query::<Db>(format!(
+            "SELECT id FROM {} WHERE origin = $1 AND origin_id = $2 LIMIT 1",
+            self.table
+        ));
+        Ok(select.optional(self.conn).await?.is_some())
     }
 
     /// Records that `takers` are the consumers of this process that take the unrouted message in a row of `consumer`.

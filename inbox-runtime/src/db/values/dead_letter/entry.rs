@@ -87,6 +87,12 @@ impl DeadLetterEntry {
     pub const fn is_open(&self) -> bool {
         self.is_open
     }
+
+    /// Returns `true` if the entry's id belongs to another message, so that a normal replay must read the id again.
+    pub(crate) const fn has_taken_id(&self) -> bool {
+        use DeadLetterReason::{Blocked, Collision};
+        matches!(self.reason, Blocked | Collision) && self.rerun.is_none()
+    }
 }
 
 /// A dead letter with its payload and headers, which the `Debug` output omits.
