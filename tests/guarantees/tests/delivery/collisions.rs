@@ -1,19 +1,21 @@
-//! A different payload with a processed id is a duplicate, and can optionally be dead-lettered as a collision. It is
-//! never processed automatically, and the original stays processed.
+//! Only a proven copy is dropped. Another message with a known id is never applied, and becomes a dead letter.
 
 use std::sync::Arc;
 
+use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::dispatch::{InBatches, Shared};
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, all_acked, bill, on_each_database_tiered,
-    order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, all_acked, bill, from_orders,
+    on_each_database_tiered, order,
 };
 use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::admin::{Filter, ReplayOutcome};
+use inbox_runtime::admin::{AdminError, Filter, ReplayOutcome};
 use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
-    Envelope, HandlerError, InboxBuilder, InboxDatabase, MessageId, State, Tx, inbox_handler,
+    Envelope, HandlerError, InboxBuilder, InboxDatabase, MessageId, SourceConfig, State, Tx,
+    inbox_handler,
 };
 
 /// Returns a different message with the id of an order.
@@ -50,7 +52,7 @@ impl Dispatch {
 async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     (dispatch, handler): (Dispatch, H),
-    keep: bool,
+    retries_vary: bool,
     messages: impl IntoIterator<Item = Envelope>,
 ) {
     let broker = MemoryBroker::new();
@@ -59,15 +61,13 @@ async fn deliver<H: Handler<Db = Db>, Db: TestDatabase>(
     }
     let builder = sandbox
         .builder()
-        .source("orders", broker.queue("orders"))
+        .source(
+            "orders",
+            SourceConfig::new(broker.queue("orders")).retries_vary(retries_vary),
+        )
         .concurrency(1)
         .fast_polls()
         .prefetch(32);
-    let builder = if keep {
-        builder.dead_letter_collisions()
-    } else {
-        builder
-    };
     let builder = dispatch.register(builder, handler);
     let running = builder.start().await;
     all_acked(&broker).await;
@@ -116,14 +116,14 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_different_payload_with_a_processed_id_is_dead_lettered_if_configured() {
+    async fn a_different_payload_with_a_processed_id_is_dead_lettered() {
         for dispatch in Dispatch::ALL {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
             deliver(
                 &sandbox,
                 register(),
-                true,
+                false,
                 (1..=4).map(|number| order(&format!("m-{number}"))),
             )
             .await;
@@ -139,7 +139,7 @@ on_each_database_tiered!(
                 order("m-5"),
                 order("m-7"),
             ];
-            deliver(&sandbox, register(), true, mixed).await;
+            deliver(&sandbox, register(), false, mixed).await;
             assert_eq!(
                 kept(&sandbox).await,
                 ["m-1:7", "m-1:8", "m-3:7"],
@@ -154,7 +154,7 @@ on_each_database_tiered!(
                 other("m-4", 7),
                 order("m-5"),
             ];
-            deliver(&sandbox, register(), true, known).await;
+            deliver(&sandbox, register(), false, known).await;
             let all = ["m-1:7", "m-1:8", "m-2:7", "m-3:7", "m-4:7"];
             assert_eq!(kept(&sandbox).await, all, "{dispatch:?}");
             for number in 1..=7 {
@@ -165,17 +165,17 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_different_payload_is_a_duplicate_by_default() {
+    async fn a_different_payload_is_a_duplicate_if_retries_vary() {
         for dispatch in Dispatch::ALL {
             let register = || (dispatch, charge::handler());
             let sandbox = Db::fresh(10).await;
-            deliver(&sandbox, register(), false, [order("m-1"), order("m-2")]).await;
+            deliver(&sandbox, register(), true, [order("m-1"), order("m-2")]).await;
             let mixed = [other("m-1", 7), order("m-3"), other("m-2", 7), order("m-1")];
-            deliver(&sandbox, register(), false, mixed).await;
+            deliver(&sandbox, register(), true, mixed).await;
             deliver(
                 &sandbox,
                 register(),
-                false,
+                true,
                 [other("m-1", 7), other("m-2", 8)],
             )
             .await;
@@ -192,7 +192,7 @@ on_each_database_tiered!(
             deliver(
                 &sandbox,
                 register(),
-                true,
+                false,
                 [order("m-1"), order("m-2"), order("m-3")],
             )
             .await;
@@ -209,7 +209,7 @@ on_each_database_tiered!(
             deliver(
                 &sandbox,
                 register(),
-                true,
+                false,
                 [other("m-1", 7), other("m-2", 7), other("m-3", 7)],
             )
             .await;
@@ -221,11 +221,11 @@ on_each_database_tiered!(
     async fn a_dead_lettered_collision_blocks_nothing_and_reopens_on_redelivery() {
         let sandbox = Db::fresh(10).await;
         let register = || (Dispatch::Alone, charge::handler());
-        deliver(&sandbox, register(), true, [order("m-1")]).await;
+        deliver(&sandbox, register(), false, [order("m-1")]).await;
         deliver(
             &sandbox,
             register(),
-            true,
+            false,
             [other("m-1", 7), other("m-1", 8)],
         )
         .await;
@@ -241,7 +241,7 @@ on_each_database_tiered!(
             ReplayOutcome::Queued
         );
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);
-        deliver(&sandbox, register(), true, [other("m-1", 7)]).await;
+        deliver(&sandbox, register(), false, [other("m-1", 7)]).await;
         assert_eq!(
             sandbox.ledger_rows("m-1").await,
             2,
@@ -249,9 +249,227 @@ on_each_database_tiered!(
         );
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);
         // The id now belongs to the replayed payload.
-        deliver(&sandbox, register(), true, [order("m-1"), other("m-1", 7)]).await;
+        deliver(&sandbox, register(), false, [order("m-1"), other("m-1", 7)]).await;
         assert_eq!(kept(&sandbox).await, ["m-1:100", "m-1:8"]);
         assert_eq!(sandbox.ledger_rows("m-1").await, 2);
+    }
+
+    #[inbox_handler(consumer = "billing", mode = "stored")]
+    async fn stored(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        if order.amount < 0 {
+            return Err(HandlerError::reject("negative"));
+        }
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "billing")]
+    async fn inline(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        if order.amount < 0 {
+            return Err(HandlerError::reject("negative"));
+        }
+        bill!(Db, order, id, tx);
+        Ok(())
+    }
+
+    /// Returns an inbox for the source `orders`, which reads its ids from `place`.
+    fn reading(sandbox: &Sandbox<Db>, place: &'static str, is_stored: bool) -> InboxBuilder<Db> {
+        let source = SourceConfig::new(sandbox.broker.queue("orders")).id(place);
+        let builder = sandbox.builder().source("orders", source).fast_polls();
+        match is_stored {
+            true => builder.register(stored::handler()),
+            false => builder.register(inline::handler()),
+        }
+    }
+
+    async fn until_idle(sandbox: &Sandbox<Db>) {
+        sandbox.until_acked().await;
+        let unfinished = "inbox_messages WHERE status NOT IN ('done', 'dead')";
+        sandbox.until_count(0, unfinished).await;
+    }
+
+    /// Returns `reason type` for each open dead letter.
+    async fn open_letters(sandbox: &Sandbox<Db>) -> Vec<String> {
+        let select = "SELECT concat_ws(' ', reason, message_type) FROM inbox_dead_letters WHERE status = 'open'";
+        let mut letters = sandbox.texts(select).await;
+        letters.sort();
+        letters
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn another_type_is_another_message_even_with_an_equal_payload() {
+        for (is_stored, amount) in [(false, 1), (true, 1), (false, -1), (true, -1)] {
+            let sandbox = Db::fresh(10).await;
+            let running = reading(&sandbox, "property", is_stored).start().await;
+            let thin =
+                || Envelope::new(format!(r#"{{"account":"acc-1","amount":{amount}}}"#)).id("7");
+            let deliver = async |types: &[&'static str]| {
+                for &name in types {
+                    sandbox.publish(thin().message_type(name));
+                    until_idle(&sandbox).await;
+                }
+            };
+            deliver(&["Paid", "Refunded", "Paid", "refunded", "Refunded"]).await;
+            let (reason, first) = match amount {
+                1 => ("collision", None),
+                _ => ("blocked", Some("rejected Paid".to_owned())),
+            };
+            let expected = |types: [&str; 2]| {
+                let later = types.map(|name| format!("{reason} {name}"));
+                Vec::from_iter(later.into_iter().chain(first.clone()))
+            };
+            assert_eq!(
+                open_letters(&sandbox).await,
+                expected(["Refunded", "refunded"])
+            );
+
+            // A discard covers only the copies of its own type.
+            let letters = sandbox.admin().await.dead_letters();
+            let mut later = letters.list(&Filter::new()).await.unwrap().entries;
+            later.retain(|it| it.message_type.as_deref() != Some("Paid"));
+            for entry in later {
+                letters.discard(entry.id).await.unwrap();
+            }
+            deliver(&["Refunded", "REFUNDED", "Voided"]).await;
+            assert_eq!(
+                open_letters(&sandbox).await,
+                expected(["REFUNDED", "Voided"])
+            );
+            if amount == 1 {
+                sandbox.deliver(thin()).await;
+                assert_eq!(
+                    open_letters(&sandbox).await.len(),
+                    2,
+                    "a missing type is not another one"
+                );
+            }
+            running.stop().await;
+            assert_eq!(sandbox.ledger_total().await, amount.max(0));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn process_keeps_a_collision_unless_its_source_varies() {
+        for (retries_vary, expected) in [(false, &["collision"][..]), (true, &[])] {
+            let sandbox = Db::fresh(10).await;
+            let source = SourceConfig::without_broker().retries_vary(retries_vary);
+            let builder = sandbox.builder().source("orders", source);
+            let inbox = builder.register(charge::handler()).build().await.unwrap();
+            for message in [order("m-1"), order("m-1").message_type("OrderRefunded")] {
+                let _ = inbox.process(from_orders(message)).await.unwrap();
+            }
+            assert_eq!(sandbox.dead_letters().await, expected);
+            assert_eq!(inbox.monitor().total().collisions, 1);
+            sandbox.assert_stored_once("m-1").await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn one_replay_after_correcting_a_wrong_id_applies_each_order_once() {
+        const ORDERS: i64 = 200;
+        for is_stored in [false, true] {
+            let sandbox = Db::fresh(10).await;
+            let admin = sandbox.admin().await;
+            // The first order of the last account is rejected, so the others of that account are blocked.
+            let event = |number: i64| {
+                let (account, amount) = (number % 5, if number == ORDERS + 4 { -1 } else { 1 });
+                Envelope::new(format!(
+                    r#"{{"event":"e-{number}","account":"acc-{account}","amount":{amount}}}"#
+                ))
+            };
+            let running = reading(&sandbox, "payload:/account", is_stored)
+                .start()
+                .await;
+            sandbox.publish(event(ORDERS + 4));
+            until_idle(&sandbox).await;
+            (0..2 * ORDERS).for_each(|number| sandbox.publish(event(number % ORDERS)));
+            until_idle(&sandbox).await;
+            let first = sandbox.ledger_total().await;
+            assert_eq!(
+                (first, sandbox.count("inbox_dead_letters").await),
+                (4, ORDERS - 4 + 1)
+            );
+            until_listed(&sandbox, 1, AlertKind::DeadLetters).await;
+            running.stop().await;
+
+            let corrected = || reading(&sandbox, "payload:/event", is_stored);
+            accept_ids(&admin, &corrected().build().await.unwrap_err()).await;
+            let running = corrected().start().await;
+            let (letters, billing) = (admin.dead_letters(), Filter::new().consumer("billing"));
+            let report = letters.replay_all(&billing, drop).await.unwrap();
+            assert_eq!(report.to_string(), "197 changed, 0 skipped, 0 failed");
+            until_idle(&sandbox).await;
+            assert_eq!(sandbox.ledger_total().await, ORDERS);
+
+            // Each replayed order has a claim under its own id.
+            let mut ledger = sandbox.ledger().await;
+            ledger.retain(|id| id.starts_with("e-"));
+            for id in &ledger {
+                sandbox.publish(event(id[2..].parse().unwrap()));
+            }
+            until_idle(&sandbox).await;
+            running.stop().await;
+            assert_eq!((ledger.len(), sandbox.ledger_total().await), (196, ORDERS));
+            assert_eq!(open_letters(&sandbox).await, ["rejected"]);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_bulk_replay_never_runs_a_message_whose_id_is_still_taken() {
+        for is_stored in [false, true] {
+            let sandbox = Db::fresh(10).await;
+            let admin = sandbox.admin().await;
+            let running = reading(&sandbox, "property", is_stored).start().await;
+            for message in [order("m-1"), other("m-1", 7)] {
+                sandbox.publish(message);
+                until_idle(&sandbox).await;
+            }
+            running.stop().await;
+
+            let (letters, billing) = (admin.dead_letters(), Filter::new().consumer("billing"));
+            let id = letters.list(&billing).await.unwrap().entries[0].id;
+            assert_eq!(
+                letters
+                    .force_replay_all(&billing, drop)
+                    .await
+                    .unwrap()
+                    .changed,
+                1
+            );
+            assert_eq!(
+                letters.force_replay(id).await.unwrap(),
+                ReplayOutcome::AlreadyQueued
+            );
+            // The dead letter is closed now, and its claim must stay all the same.
+            let long_ago = Db::in_seconds(-100 * 24 * 3600);
+            let backdate = format!("UPDATE inbox_processed_messages SET received_at = {long_ago}");
+            sandbox.run(&backdate).await;
+            admin.purge(&billing, drop).await.unwrap();
+            assert_eq!(sandbox.claims("m-1").await, 1);
+
+            let running = reading(&sandbox, "property", is_stored).start().await;
+            until_idle(&sandbox).await;
+            running.stop().await;
+            assert_eq!(kept(&sandbox).await, ["m-1:7"]);
+            assert_eq!(sandbox.balance("acc-1").await, 100);
+
+            sandbox
+                .run("UPDATE inbox_dead_letters SET reason = 'handler_committed'")
+                .await;
+            let report = letters.force_replay_all(&billing, drop).await.unwrap();
+            let [(_, error @ AdminError::NeedsOwnReplay { .. })] = &report.errors[..] else {
+                panic!("{report:?}");
+            };
+            assert!(!error.to_string().contains("--force"), "{error}");
+        }
     }
 
     /// Fails while another process waits to claim a different payload with the same id, which it then processes.
@@ -291,7 +509,6 @@ on_each_database_tiered!(
             .register(fail_before_another::handler())
             .state(Arc::new(Elsewhere(sandbox.another_pool(2).await)))
             .concurrency(1)
-            .dead_letter_collisions()
             .start()
             .await;
         sandbox.deliver(order("m-1")).await;
@@ -303,6 +520,19 @@ on_each_database_tiered!(
         );
     }
 );
+
+#[tokio::test]
+async fn a_source_whose_retries_vary_cannot_be_identified_by_its_payload() {
+    let source = SourceConfig::without_broker()
+        .id("payload_hash")
+        .retries_vary(true);
+    let builder = sqlx::Sqlite::fresh(2)
+        .await
+        .builder()
+        .source("orders", source);
+    let error = builder.build().await.unwrap_err().to_string();
+    assert!(error.contains("retries vary"), "{error}");
+}
 
 /// A pool of another process.
 struct Elsewhere<Db: TestDatabase>(sqlx::Pool<Db>);

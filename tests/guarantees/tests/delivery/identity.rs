@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    BuilderExt as _, EventLog, OrderPlaced, Running, TestDatabase, bill, on_each_database, order,
-    unique,
+    BuilderExt as _, OrderPlaced, Running, TestDatabase, bill, on_each_database, order,
 };
 use inbox_runtime::__internal::Handler;
 use inbox_runtime::config::RetryPolicy;
@@ -472,46 +471,6 @@ on_each_database!(
         let notifications = calls.of("notifications");
         assert_eq!(notifications.len(), 1);
         assert_ne!(notifications[0], billing[0]);
-    }
-
-    #[tokio::test]
-    async fn another_payload_under_a_known_id_is_a_duplicate_and_reported_as_an_error() {
-        let (log, _guard) = EventLog::of_thread();
-        let sandbox = Db::fresh(10).await;
-        let inbox = sandbox.inbox().serve(charge::handler()).fast_retries();
-        let running = inbox.start().await;
-        let id = unique("collision");
-        let told = || {
-            log.text()
-                .lines()
-                .filter(|line| {
-                    line.contains("ERROR")
-                        && line.contains(&id)
-                        && line.contains("different payload")
-                })
-                .count()
-        };
-        sandbox.publish(order(&id));
-        sandbox.publish(order(&id));
-        sandbox.until_acked().await;
-        assert_eq!(told(), 0, "the same payload is no collision");
-        sandbox
-            .deliver(Envelope::new(r#"{"account":"acc-1","amount":999}"#).id(&id))
-            .await;
-        // A claim without a hash cannot be compared with the payload.
-        sandbox
-            .run("UPDATE inbox_processed_messages SET payload_hash = NULL")
-            .await;
-        sandbox
-            .deliver(Envelope::new(r#"{"account":"acc-1","amount":998}"#).id(&id))
-            .await;
-        running.stop().await;
-
-        assert_eq!(told(), 1, "{}", log.text());
-        sandbox.assert_stored_once(&id).await;
-        assert_eq!(sandbox.balance("acc-1").await, 100);
-        assert!(sandbox.dead_letters().await.is_empty());
-        assert_eq!(sandbox.broker.settled().len(), 4);
     }
 );
 

@@ -354,7 +354,7 @@ async fn a_dead_letter_that_cannot_be_stored_and_a_collision_are_errors_and_coun
         .publish("orders", Envelope::new("{}").id("m-1"));
     all_acked(&stage.broker).await;
     assert_eq!(stage.monitor.total().collisions, 1);
-    assert_eq!(sandbox.dead_letters().await, ["undecodable"]);
+    assert_eq!(sandbox.dead_letters().await, ["undecodable", "collision"]);
     for words in ["storing the dead letter failed", "different payload"] {
         let is_it = |line: &str| line.contains("ERROR") && line.contains(words);
         assert!(log.text().lines().any(is_it), "{words}");

@@ -240,11 +240,10 @@ on_each_database!(
             deliver_each(&sandbox, ["m-1", "erased"].map(corrected)).await;
             assert_eq!(sandbox.ledger().await, [""; 0]);
 
-            admin
-                .dead_letters()
-                .replay_all(&Filter::new().all_consumers(), drop)
-                .await
-                .unwrap();
+            let letters = admin.dead_letters();
+            for entry in letters.list(&Filter::new()).await.unwrap().entries {
+                letters.force_replay(entry.id).await.unwrap();
+            }
             // The discarded payload must not overtake the replay.
             deliver_each(&sandbox, [order("m-1")]).await;
             running.stop().await;

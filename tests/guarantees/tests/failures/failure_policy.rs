@@ -85,9 +85,9 @@ on_each_database_tiered!(
         script.play(&id, tx).await
     }
 
-    /// With `dead_letter_collisions`, a different payload with a parked message's id must not be dropped silently.
+    /// A different payload with a parked message's id must not be dropped silently.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_collision_with_a_parked_message_is_dead_lettered_if_configured() {
+    async fn a_collision_with_a_parked_message_is_dead_lettered() {
         let sandbox = Db::fresh(6).await;
         let script = Script::default().once("m-1", [Step::Fail("not today")]);
         let running = parking(&sandbox, &script, charge::handler())

@@ -72,6 +72,7 @@ async fn explore<Db: TestDatabase>() {
         "purged claims",
         "Deploy",
         "ReplaceMailer",
+        "ReplayCollision",
         "ReplayUnrouted",
         "Rerun",
         "Resend",

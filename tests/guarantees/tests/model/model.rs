@@ -49,8 +49,18 @@ pub(crate) struct State {
     pub(crate) is_claimed: bool,
     pub(crate) letter: Option<Letter>,
     pub(crate) row: Option<Row>,
-    /// The dead letter of the copies that were not routed. It has no consumer, so it stops no other copy.
-    pub(crate) unrouted_letter: Option<Letter>,
+    /// The dead letters of the copies that were not routed, by [`Typed`]. They have no consumer, so they stop no copy.
+    pub(crate) unrouted_letters: [Option<Letter>; 3],
+    /// Whether another message with its id is an open dead letter.
+    pub(crate) has_collision: bool,
+}
+
+/// The type with which a copy is dead-lettered. Copies with different types do not share a dead letter.
+#[derive(Debug, Clone, Copy)]
+enum Typed {
+    None,
+    Unknown,
+    Own,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +117,17 @@ impl State {
     fn is_unfinished(self) -> bool {
         self.is_dead() || self.is_waiting()
     }
+
+    fn open_unrouted(self) -> Option<usize> {
+        self.unrouted_letters
+            .iter()
+            .position(|it| *it == Some(Letter::Open))
+    }
+
+    /// Returns `true` if another message with this id would be a collision. After a dead letter, it would be blocked.
+    fn has_taken_id(self) -> bool {
+        self.is_claimed || (self.is_waiting() && !self.stops_copies())
+    }
 }
 
 #[derive(Debug, Clone, Default)]
@@ -134,6 +155,15 @@ pub(crate) struct Message {
 }
 
 impl Message {
+    fn fail_unrouted(&mut self) {
+        let typed = match self.behavior {
+            Behavior::TransformFails | Behavior::TransformRejects => Typed::None,
+            Behavior::UnknownType => Typed::Unknown,
+            _ => Typed::Own,
+        };
+        self.state.unrouted_letters[typed as usize] = Some(Letter::Open);
+    }
+
     fn forget_letter(&mut self) {
         (self.state.letter, self.is_compensated) = (None, false);
     }
@@ -216,6 +246,9 @@ impl Model {
             let queue = service.queue_for(step, it.topic);
             service.is_covered(it) && queue.is_some_and(|it| may_wait || service.is_receiving(it))
         };
+        let would_collide = |it: &Message| {
+            it.state.has_taken_id() && !Behavior::OF_TRANSFORM.contains(&it.behavior)
+        };
         let is_deploying = service.running.len() > 1;
         // Either version may lease a row, and a crash leaves it in a state that depends on that version's mode.
         if is_deploying && matches!(step.operation.behavior(), Some(Behavior::Crash(_))) {
@@ -236,6 +269,12 @@ impl Model {
             // The crash would interrupt the other messages at an unknown point.
             Rewind(Behavior::Crash(_)) => return None,
             Duplicate(_) | Redeliver(_) | Rewind(_) => pick(&can_copy)?,
+            Collide => pick(&|it| can_copy(it) && would_collide(it))?,
+            ReplayCollision if service.is_paused => return None,
+            ReplayCollision => pick(&|it| {
+                it.state.has_collision && would_collide(it) && service.handles(it.topic)
+            })?,
+            ForgetCollision => pick(&|it| it.state.has_collision)?,
             Rerun(_) => pick(&|it| it.can_rerun && !it.state.is_unfinished())?,
             Replay(_) | Forget => pick(&|it| it.state.letter.is_some())?,
             Discard => pick(&|it| it.state.letter.is_some() && !it.state.is_discarded())?,
@@ -243,9 +282,9 @@ impl Model {
                 pick(&|it| it.state.letter == Some(Letter::Late) && it.state.effects == 0)?
             }
             RetryNow(_) => pick(&|it| it.state.row == DELAYED)?,
-            ReplayUnrouted(_) => pick(&|it| {
-                it.state.unrouted_letter == Some(Letter::Open) && service.is_covered(it)
-            })?,
+            ReplayUnrouted(_) => {
+                pick(&|it| it.state.open_unrouted().is_some() && service.is_covered(it))?
+            }
             RetryUnrouted(_) => service.unrouted_in(DELAYED)?,
             Cancel => pick(&|it| it.state.is_waiting())?,
             Skip => pick(&|it| it.state.row == Some(Row::Blocking))?,
@@ -274,7 +313,8 @@ impl Model {
         let is_refused = step.operation == Operation::Erase
             && copies.any(|Message { state, .. }| {
                 state.is_unfinished()
-                    || state.unrouted_letter == Some(Letter::Open)
+                    || state.has_collision
+                    || state.open_unrouted().is_some()
                     || state.waiting_notices() > 0
             });
         if step.operation == Operation::ReplaceMailer {
@@ -336,7 +376,10 @@ impl Service {
             if message.state.is_claimed && !actual.is_claimed {
                 let has_expired = has_created_at || Some(message.claimed_on) <= expired;
                 assert!(
-                    is_late && has_expired && !message.state.is_unfinished(),
+                    is_late
+                        && has_expired
+                        && !message.state.is_unfinished()
+                        && !message.state.has_collision,
                     "the purge removed a claim that {consumer} needs for message {number}: {message:?}"
                 );
                 (message.state.is_claimed, has_removed) = (false, true);
@@ -364,7 +407,7 @@ impl Service {
     fn check_guarantee(&self) {
         for (number, message) in self.messages.iter().enumerate() {
             let is_kept = message.state.is_unfinished()
-                || message.state.unrouted_letter == Some(Letter::Open)
+                || message.state.open_unrouted().is_some()
                 || self.has_unrouted_row(number)
                 || self.broker.contains(&number);
             match message.state.effects {
@@ -398,12 +441,21 @@ impl Service {
             Deliver(_) | Redeliver(_) => self.broker.push_back(number),
             Duplicate(_) => self.receive(number, false),
             Rewind(_) => self.rewind(number),
+            Collide | ReplayCollision => self.state(number).has_collision = true,
+            ForgetCollision => {
+                self.state(number).has_collision = false;
+                // This forgets every discard with the id.
+                if self.state(number).is_discarded() {
+                    self.messages[number].forget_letter();
+                }
+            }
             Rerun(_) => self.rerun(number),
             Replay(_) => self.replay(number, Letter::Open),
             ForceReplay(_) => self.replay(number, Letter::Late),
             RetryNow(_) => self.state(number).row = DUE,
             ReplayUnrouted(_) => {
-                self.state(number).unrouted_letter = Some(Letter::Replayed);
+                let state = self.state(number);
+                state.unrouted_letters[state.open_unrouted().unwrap()] = Some(Letter::Replayed);
                 self.add_unrouted_row(number, true);
             }
             RetryUnrouted(_) => self.unrouted = Some(number).zip(DUE),
@@ -486,7 +538,7 @@ impl Service {
                 self.add_unrouted_row(number, false);
             }
             behavior if Behavior::OF_TRANSFORM.contains(&behavior) => {
-                self.state(number).unrouted_letter = Some(Letter::Open);
+                self.messages[number].fail_unrouted();
             }
             _ => {
                 if !self.accept(number, version, is_redelivered) {
@@ -523,7 +575,7 @@ impl Service {
         let row = if behavior == Behavior::TransformFails {
             DELAYED
         } else if Behavior::OF_TRANSFORM.contains(&behavior) || !version.topics().contains(&topic) {
-            self.state(number).unrouted_letter = Some(Letter::Open);
+            self.messages[number].fail_unrouted();
             None
         } else {
             (!self.accept(number, version, true)).then_some(Row::Leased)
@@ -549,10 +601,14 @@ impl Service {
             && is_stored
             && state.effects > 0
             && !state.is_claimed
-            && state.unrouted_letter.is_some();
+            && (state.has_collision || state.unrouted_letters != [None; 3]);
         // Any other copy may overtake its waiting original.
-        let finds_row =
-            is_redelivered || is_late || is_stored || self.has_hook || state.letter.is_some();
+        let finds_row = is_redelivered
+            || is_late
+            || is_stored
+            || self.has_hook
+            || state.letter.is_some()
+            || state.has_collision;
         if state.is_claimed || state.stops_copies() || (finds_row && state.is_waiting()) {
             return true;
         }

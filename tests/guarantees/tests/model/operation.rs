@@ -40,6 +40,11 @@ pub(crate) enum Operation {
     Redeliver(Behavior),
     /// Delivers a message and all later ones of its source again, without marking them as redelivered.
     Rewind(Behavior),
+    /// Delivers another payload under the id of a processed or waiting message.
+    Collide,
+    /// Replays a collision, whose id is still taken.
+    ReplayCollision,
+    ForgetCollision,
     /// Runs a processed stored message again.
     Rerun(Behavior),
     Replay(Behavior),
@@ -107,7 +112,11 @@ impl Operation {
     pub(crate) fn delivers(self) -> bool {
         matches!(
             self,
-            Self::Deliver(_) | Self::Duplicate(_) | Self::Redeliver(_) | Self::Rewind(_)
+            Self::Deliver(_)
+                | Self::Duplicate(_)
+                | Self::Redeliver(_)
+                | Self::Rewind(_)
+                | Self::Collide
         )
     }
 
@@ -159,7 +168,7 @@ fn operation(rng: &mut Rng) -> Operation {
         68..88 => any(rng, &Behavior::OF_TRANSFORM),
         _ => Crash(any(rng, &[BeforeStore, BeforeCommit, AfterCommit])),
     };
-    match rng.u8(..120) {
+    match rng.u8(..127) {
         ..12 => Deliver(behavior),
         12..21 => Duplicate(behavior),
         21..23 => Rewind(behavior),
@@ -170,6 +179,7 @@ fn operation(rng: &mut Rng) -> Operation {
         60..82 => any(rng, &[Discard, Cancel, Skip, Resume, ExpireLeases, Purge]),
         82..90 => any(rng, &[Deploy, Retire, Retire]),
         100..104 => any(rng, &[ReplaceMailer, ReplaceMailer, Resend]),
+        120.. => any(rng, &[Collide, ReplayCollision, ForgetCollision]),
         104.. => any(rng, &[ReplayUnrouted(behavior), RetryUnrouted(behavior)]),
         _ => any(rng, &[Erase, Fix, Pause, SwitchMode, AdvanceTime, Forget]),
     }

@@ -31,6 +31,10 @@ const DAY: u64 = 24 * HOUR;
 const TICK: Duration = Duration::from_millis(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
+/// The `Typed` of a dead letter, as a number.
+const TYPED: &str =
+    "CASE WHEN message_type IS NULL THEN 0 WHEN message_type = 'unknown' THEN 1 ELSE 2 END";
+
 pub(crate) struct System<Db: TestDatabase> {
     pub(crate) admin: Admin<Db, Operator>,
     pool: Pool<Db>,
@@ -184,9 +188,10 @@ impl<Db: TestDatabase> System<Db> {
                  WHERE status = 'done' AND length(payload) > 0
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_processed_messages
              UNION ALL SELECT concat_ws(' ', COALESCE(consumer_name, recipients), message_id, 'letter',
-                 CASE WHEN consumer_name IS NULL THEN 'unrouted' END,
+                 CASE WHEN consumer_name IS NULL THEN concat_ws(' ', 'unrouted', {TYPED}) END,
                  CASE WHEN discarded_at IS NOT NULL THEN 'discarded' END,
                  CASE WHEN status IN ('open', 'discarded') THEN reason END), 0 FROM inbox_dead_letters
+                 WHERE reason <> 'collision' OR status = 'open'
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, status, {due}), 0 FROM inbox_messages
                  WHERE status NOT IN ('done', 'dead') OR claimed_at IS NOT NULL
              UNION ALL SELECT concat_ws(' ', older.consumer_name, older.message_id, 'overtaken'), 0
@@ -235,13 +240,17 @@ impl<Db: TestDatabase> System<Db> {
                 ["sent"] => state.outgoing_ids += 1,
                 ["kept"] => snapshot.done.push(number),
                 ["claim"] if !state.is_claimed => state.is_claimed = true,
-                ["letter", "unrouted", ..] if state.unrouted_letter.is_some() => {
-                    panic!("a second dead letter: {line:?}")
+                ["letter", "unrouted", typed, ref reason @ ..] => {
+                    let letter = match reason {
+                        [] => Letter::Replayed,
+                        ["rejected" | "unknown_type"] => Letter::Open,
+                        _ => panic!("an unexpected reason: {line:?}"),
+                    };
+                    let earlier =
+                        state.unrouted_letters[typed.parse::<usize>().unwrap()].replace(letter);
+                    assert_eq!(earlier, None, "a second dead letter: {line:?}");
                 }
-                ["letter", "unrouted"] => state.unrouted_letter = Some(Letter::Replayed),
-                ["letter", "unrouted", "rejected" | "unknown_type"] => {
-                    state.unrouted_letter = Some(Letter::Open)
-                }
+                ["letter", "collision"] if !state.has_collision => state.has_collision = true,
                 ["letter", ..] if state.letter.is_some() => {
                     panic!("a second dead letter: {line:?}")
                 }
@@ -350,11 +359,14 @@ impl<Db: TestDatabase> System<Db> {
         let id = stored_id(&id, tenant.as_deref());
         let id_of =
             async |rows: String| Db::number(&self.pool, &format!("SELECT id FROM {rows}")).await;
-        let id_in = |table| {
+        let id_in = |table, condition| {
             id_of(format!(
-                "inbox_{table} WHERE consumer_name = '{consumer}' AND message_id = '{id}'"
+                "inbox_{table} WHERE consumer_name = '{consumer}' AND message_id = '{id}' AND {condition}"
             ))
         };
+        let own_letter = || id_in("dead_letters", "reason <> 'collision'");
+        let collision = || id_in("dead_letters", "reason = 'collision'");
+        let own_row = || id_in("messages", "TRUE");
         let queue = &service.queue.name(consumer);
         match step.operation {
             Deliver(_) | Duplicate(_) => {
@@ -368,6 +380,16 @@ impl<Db: TestDatabase> System<Db> {
                     self.broker.publish(queue, self.envelope(service, number));
                 }
             }
+            Collide => {
+                // If a handler ever got this payload, it would count as a second effect of the message.
+                let mut other = self.envelope(service, message);
+                other.payload = [&other.payload[..], b" "].concat().into();
+                self.broker.publish_redelivered(queue, other);
+            }
+            ReplayCollision => {
+                return Ok(letters.replay(collision().await).await? == ReplayOutcome::Queued);
+            }
+            ForgetCollision => letters.forget(collision().await).await?,
             Rerun(_) => {
                 let ticket = unique("ticket");
                 let request = RerunRequest::new(&ticket, "the VAT was wrong");
@@ -375,22 +397,20 @@ impl<Db: TestDatabase> System<Db> {
                 return Ok(messages.rerun(&filter, request, drop).await?.queued > 0);
             }
             Replay(_) => {
-                return Ok(
-                    letters.replay(id_in("dead_letters").await).await? == ReplayOutcome::Queued
-                );
+                return Ok(letters.replay(own_letter().await).await? == ReplayOutcome::Queued);
             }
             ForceReplay(_) => {
-                return Ok(letters.force_replay(id_in("dead_letters").await).await?
-                    == ReplayOutcome::Queued);
+                return Ok(letters.force_replay(own_letter().await).await? == ReplayOutcome::Queued);
             }
             RetryNow(_) => {
                 _ = messages
-                    .retry_now(&Filter::new().id(id_in("messages").await), drop)
+                    .retry_now(&Filter::new().id(own_row().await), drop)
                     .await?
             }
             ReplayUnrouted(_) => {
                 let letter = id_of(format!(
-                    "inbox_dead_letters WHERE recipients = '{consumer}' AND message_id = '{id}'"
+                    "inbox_dead_letters WHERE recipients = '{consumer}' AND message_id = '{id}' AND status = 'open' \
+                     ORDER BY {TYPED} LIMIT 1"
                 ));
                 // Whether it needs force depends on its real age, and the model has made sure that it is safe.
                 return Ok(letters.force_replay(letter.await).await? == ReplayOutcome::Queued);
@@ -402,10 +422,10 @@ impl<Db: TestDatabase> System<Db> {
                 let filter = Filter::new().id(row.await);
                 messages.retry_now(&filter, drop).await?;
             }
-            Discard => letters.discard(id_in("dead_letters").await).await?,
-            Forget => letters.forget(id_in("dead_letters").await).await?,
-            Cancel => messages.dead_letter(id_in("messages").await).await?,
-            Skip => messages.skip(id_in("messages").await).await?,
+            Discard => letters.discard(own_letter().await).await?,
+            Forget => letters.forget(own_letter().await).await?,
+            Cancel => messages.dead_letter(own_row().await).await?,
+            Skip => messages.skip(own_row().await).await?,
             Erase => _ = admin.erase(&filter.all_consumers()).await?,
             Pause => _ = admin.pause(consumer).await?,
             Resume => _ = admin.resume(consumer).await?,

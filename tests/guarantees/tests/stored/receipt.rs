@@ -158,14 +158,7 @@ on_each_database!(
             fleet.deliver(&[id]).await;
             fleet.sandbox.deliver(another_payload(id)).await;
         }
-        running.stop().await;
         assert_eq!(monitor.total().collisions, 2);
-        assert_eq!(fleet.sandbox.dead_letters().await, [""; 0]);
-
-        let running = fleet.inbox(STORED).start().await;
-        for id in ["done", "open"] {
-            fleet.sandbox.deliver(another_payload(id)).await;
-        }
         assert_eq!(fleet.sandbox.dead_letters().await, ["collision"; 2]);
         assert_eq!(
             fleet

@@ -276,7 +276,6 @@ fn a_source_cannot_put_unsigned_input_before_a_signed_id() {
             vec![header(), Place::CloudEventId],
             "signs its ids",
         ),
-        (&stripe, vec![Place::PayloadHash], "retries vary"),
         (&github, vec![Place::header("x-other")], "keep_header"),
     ] {
         let found = Vec::from_iter(hook.place_problem(Purpose::Id, &id, false));
