@@ -31,7 +31,7 @@ pub const CREATED_AT: &str = "created-at";
 /// The header that holds the tenant of a published message, unless the inbox reads tenants from a header of its own.
 pub const TENANT_ID: &str = "tenant-id";
 
-/// Checks a local message that has no tenant, for a subscriber that reads the tenants of other messages in `header`.
+/// Checks a local message that has no tenant, for an inbox that reads the tenants of other messages in `header`.
 ///
 /// # Errors
 ///

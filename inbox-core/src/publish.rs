@@ -223,10 +223,10 @@ impl<'t, Db: Database> Publishing<'t, Db> {
         self
     }
 
-    /// Delivers the message to the handlers of the local source with the destination's name, instead of the broker.
+    /// Delivers the message to the consumer that has the destination's name, through the database instead of a broker.
     ///
-    /// Declare that source with `SourceConfig::local()`. Each consumer that takes the message's type gets a stored
-    /// message with the same id, tenant and key. The id is the same as it would be for the broker.
+    /// That consumer needs a `SourceConfig::local()` source of the same name. It gets a stored message with this id,
+    /// tenant and key, and the id is the same as it would be for the broker. To reach two consumers, publish twice.
     ///
     /// Local messages are not ordered with the messages for the broker.
     ///

@@ -40,13 +40,13 @@ async fn book(payment: Payment, tx: &mut Tx<Sqlite>) -> Result<(), sqlx::Error> 
         .bind(payment.cents)
         .execute(&mut *tx)
         .await?;
-    tx.publish("booked", &payment).local().await?;
+    tx.publish("receipts", &payment).local().await?;
     println!("booking {} cents for {}", payment.cents, payment.account);
     Ok(())
 }
 
 /// Runs after the booking has committed, so a slow or failing mail service holds up no payment.
-#[inbox_handler(consumer = "receipts", from = "booked")]
+#[inbox_handler(consumer = "receipts", from = "receipts")]
 async fn send_receipt(payment: Payment, steps: Steps<Sqlite>) -> Result<(), HandlerError> {
     let mail_id: String = steps.run("mail", |key| send_mail(key, &payment)).await?;
     let mut tx = steps.begin().await;
@@ -82,7 +82,7 @@ async fn run(
     let bank = Webhook::new("/bank", HmacHeader::new("x-signature", SECRET));
     let inbox = Inbox::builder(pool.clone())
         .source("bank", bank.clone())
-        .source("booked", SourceConfig::local())
+        .source("receipts", SourceConfig::local())
         .register(book::handler())
         .register(send_receipt::handler())
         // Webhook providers let their users resend an event for up to 30 days.

@@ -22,6 +22,10 @@ pub(super) enum Action {
     DiscardAll(Filter),
     ForgetAll(Filter),
     RetryAllNow(Filter),
+    DeadLetterAll {
+        consumer: String,
+        message_type: Option<String>,
+    },
     Reassign {
         change: Reassignment,
         changes_consumer: bool,
@@ -39,11 +43,6 @@ pub(super) enum Action {
     Resend(Filter),
     CancelResend(Option<String>),
     AcceptBroker(String),
-    Unsubscribe {
-        destination: String,
-        consumer: String,
-        message_type: Option<String>,
-    },
     PauseConsumer(String),
     ResumeConsumer(String),
     CloseBreaker(String),
@@ -142,6 +141,19 @@ impl Action {
             Self::RetryAllNow(filter) => {
                 format!("retry {} now ({filter})", counted("waiting message"))
             }
+            Self::DeadLetterAll {
+                consumer,
+                message_type,
+            } => {
+                let of_type = message_type
+                    .as_ref()
+                    .map(|name| format!(" with the type {name:?}"));
+                let messages = counted("waiting message");
+                format!(
+                    "dead-letter {messages} of `{consumer}`{}",
+                    of_type.unwrap_or_default()
+                )
+            }
             Self::Reassign {
                 change,
                 changes_consumer: true,
@@ -168,17 +180,6 @@ impl Action {
             Self::AcceptBroker(name) => {
                 format!("let relays send any message in the outbox to `{name}`")
             }
-            Self::Unsubscribe {
-                destination,
-                consumer,
-                message_type,
-            } => match message_type {
-                Some(name) => format!(
-                    "stop delivering the type {name:?} of `{destination}` to consumer `{consumer}`, and dead-letter \
-                     its waiting messages"
-                ),
-                None => format!("stop delivering `{destination}` to consumer `{consumer}`"),
-            },
             Self::ResetRetention(name) => format!(
                 "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
             ),
@@ -226,6 +227,15 @@ impl Action {
             | Self::DiscardAll(filter)
             | Self::ForgetAll(filter) => admin.dead_letters().count(filter).await,
             Self::RetryAllNow(filter) => admin.messages().count_delayed(filter).await,
+            Self::DeadLetterAll {
+                consumer,
+                message_type,
+            } => {
+                admin
+                    .messages()
+                    .count_waiting(consumer, message_type.as_deref())
+                    .await
+            }
             Self::Rerun { filter, .. } => admin.messages().count_processed(filter).await,
             Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
             Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
@@ -252,6 +262,14 @@ impl Action {
             Self::RetryAllNow(filter) => {
                 total(messages.retry_now(filter, progress).await?, "due now")
             }
+            Self::DeadLetterAll {
+                consumer,
+                message_type,
+            } => {
+                let changing =
+                    messages.dead_letter_all(consumer, message_type.as_deref(), progress);
+                total(changing.await?, "dead-lettered")
+            }
             Self::Reassign { change, .. } => {
                 let report = messages.reassign(change).await?;
                 Outcome::new(report.moved, report.to_string())
@@ -271,18 +289,6 @@ impl Action {
                 total(report.messages, &format!("queued{}", omissions(&report)))
             }
             Self::AcceptBroker(name) => total(outbox.accept_broker(name).await?.into(), "accepted"),
-            Self::Unsubscribe {
-                destination,
-                consumer,
-                message_type,
-            } => {
-                let ending = outbox.unsubscribe(destination, consumer, message_type.as_deref());
-                match ending.await? {
-                    None => total(0, "unsubscribed"),
-                    Some(0) => total(1, "unsubscribed"),
-                    Some(count) => total(1, &format!("unsubscribed, {count} dead-lettered")),
-                }
-            }
             Self::PauseConsumer(name) => {
                 let effect = pause_effect(admin, name).await?.unwrap_or_default();
                 total(admin.pause(name).await?.into(), &format!("paused{effect}"))

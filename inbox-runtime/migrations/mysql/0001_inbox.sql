@@ -33,13 +33,11 @@ CREATE TABLE IF NOT EXISTS inbox_processed_messages (
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
--- `is_local` is set for such an entry if its source is a local destination, whose later subscribers get a row too.
 CREATE TABLE IF NOT EXISTS inbox_dead_letters (
     id              BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
     entry_key       VARBINARY(64) NOT NULL UNIQUE,
     source          TEXT NOT NULL,
     recipients      TEXT,
-    is_local        INT NOT NULL DEFAULT 0,
     consumer_name   VARBINARY(255),
     message_id      VARBINARY(8000),
     tenant          VARBINARY(255),
@@ -274,11 +272,9 @@ CREATE TABLE IF NOT EXISTS inbox_consumers (
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
 -- of its broker. The retention, the watermark and the standbys work like those of a consumer.
--- `destinations` is a JSON object with the subscriptions of each local destination.
 CREATE TABLE IF NOT EXISTS inbox_relay (
     id                  INT NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,
-    destinations        TEXT,
     sent_retention_secs BIGINT,
     retention_reset_at  DATETIME(6),
     watermark           DATETIME(6),

@@ -52,13 +52,11 @@ CREATE TABLE inbox_partitioned_claims (
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
--- `is_local` is set for such an entry if its source is a local destination, whose later subscribers get a row too.
 CREATE TABLE inbox_dead_letters (
     id              bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     entry_key       bytea NOT NULL UNIQUE,
     source          text NOT NULL,
     recipients      text,
-    is_local        integer NOT NULL DEFAULT 0,
     consumer_name   text COLLATE "C",
     message_id      text COLLATE "C",
     tenant          text COLLATE "C",
@@ -312,11 +310,9 @@ CREATE TABLE inbox_consumers (
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
 -- of its broker. The retention, the watermark and the standbys work like those of a consumer.
--- `destinations` is a JSON object with the subscriptions of each local destination.
 CREATE TABLE inbox_relay (
     id                  integer NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             text,
-    destinations        text,
     sent_retention_secs bigint,
     retention_reset_at  timestamptz,
     watermark           timestamptz,

@@ -31,13 +31,11 @@ CREATE INDEX inbox_processed_messages_received_at ON inbox_processed_messages (c
 -- `hook_ran_at` is set in the transaction of the handler's dead-letter hook, so that the hook commits only once.
 -- `caused_by`, here and in the messages table, is set for a local message that a handler published. See the outbox.
 -- Without a consumer, `recipients` lists the consumers of the source, each of which gets a row in a replay.
--- `is_local` is set for such an entry if its source is a local destination, whose later subscribers get a row too.
 CREATE TABLE inbox_dead_letters (
     id              INTEGER PRIMARY KEY AUTOINCREMENT,
     entry_key       BLOB NOT NULL UNIQUE,
     source          TEXT NOT NULL,
     recipients      TEXT,
-    is_local        INTEGER NOT NULL DEFAULT 0,
     consumer_name   TEXT,
     message_id      TEXT,
     tenant          TEXT,
@@ -283,11 +281,9 @@ CREATE TABLE inbox_consumers (
 
 -- The outbox's record: one row, which relays write when they start. `brokers` is a JSON array with the accepted names
 -- of its broker. The retention, the watermark and the standbys work like those of a consumer.
--- `destinations` is a JSON object with the subscriptions of each local destination.
 CREATE TABLE inbox_relay (
     id                  INTEGER NOT NULL PRIMARY KEY CHECK (id = 1),
     brokers             TEXT,
-    destinations        TEXT,
     sent_retention_secs INTEGER,
     retention_reset_at  TEXT,
     watermark           TEXT,

@@ -52,10 +52,10 @@ ON DUPLICATE KEY UPDATE
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
     handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun,
-    caused_by, is_local)
+    caused_by)
 VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $13 MICROSECOND,
     COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), UTC_TIMESTAMP(6)),
-    $14, $15, $16, $17, $18)
+    $14, $15, $16, $17)
 ON DUPLICATE KEY UPDATE
     {dead_letters}.payload = IF(
         {reopens} AND COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL,

@@ -142,7 +142,8 @@ pub enum AdminError {
     },
     /// The consumer has never run with the source that messages were to be reassigned to.
     #[error(
-        "the consumer `{consumer}` has never listened to a source `{name}`; check the name, or deploy that version first"
+        "the consumer `{consumer}` has never listened to a source `{name}`; check the name, or deploy that version \
+         first. A local source has its consumer's name, so local messages need both `--to-consumer` and `--to-source`"
     )]
     SourceNotFound {
         /// The consumer's name.
@@ -189,15 +190,6 @@ pub enum AdminError {
         id: i64,
         /// The kind of message that the action needs, for example "dead letter".
         wanted: &'static str,
-    },
-    /// No consumer has ever subscribed to a local destination with this name.
-    #[error(
-        "no consumer has subscribed to {destination:?} as a local destination; pass the name of a \
-         `SourceConfig::local()`"
-    )]
-    NotLocal {
-        /// The requested destination.
-        destination: String,
     },
     /// The rerun id was already used with a different filter.
     #[error(

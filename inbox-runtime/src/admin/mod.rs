@@ -21,7 +21,6 @@ mod handle;
 mod handlers;
 mod history;
 mod installation;
-mod local;
 mod lost_partitions;
 mod messages;
 mod outbox;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Admin, AdminError, Role};
-use crate::db::{Destinations, InboxDatabase, Obstacle, WaitingDetails, WaitingState};
+use crate::db::{InboxDatabase, Obstacle, WaitingDetails, WaitingState};
 use crate::observe::{Alert, AlertKind};
 use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::{Facts, Overdue};
@@ -60,12 +60,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             entry.tenant.as_deref(),
             handler_of(&message, running),
         );
-        if let Some(mut advice) = unmatched(&message, running) {
-            advice.extend(unsubscribing(
-                &message,
-                running,
-                &self.destinations().await?,
-            ));
+        let records = self.consumer_rows().await?;
+        let is_local = message.source == entry.consumer
+            && records
+                .iter()
+                .any(|it| it.name == entry.consumer && it.local_rule().is_some());
+        if let Some(advice) = unmatched(&message, running, is_local) {
             return Ok(format!("{identity}; {advice}"));
         }
         Ok(match (&entry.failure, entry.state) {
@@ -154,7 +154,11 @@ fn describe_obstacle(obstacle: &Obstacle) -> String {
 }
 
 /// Describes an overdue message if no running process can lease it.
-fn unmatched(message: &WaitingDetails, running: &[&ProcessReport]) -> Option<String> {
+fn unmatched(
+    message: &WaitingDetails,
+    running: &[&ProcessReport],
+    is_local: bool,
+) -> Option<String> {
     let (consumer, source) = (&message.entry.consumer, &message.source);
     let all = running.iter().flat_map(|report| &report.leases);
     let own = Vec::from_iter(all.filter(|it| it.consumer == *consumer));
@@ -174,49 +178,27 @@ fn unmatched(message: &WaitingDetails, running: &[&ProcessReport]) -> Option<Str
             id = message.entry.id
         ));
     }
-    let change = if own.is_empty() {
-        "--to-consumer NAME".to_owned()
-    } else if types.any(|(of, _)| of == source) {
-        // The messages of the source's other types must stay where they are.
-        format!(
-            "--type {} --to-source NAME --to-type NAME",
-            shell_word(type_name)
-        )
-    } else {
-        "--to-source NAME".to_owned()
+    // The messages of the source's other types must stay where they are.
+    let of_type = match types.any(|(of, _)| of == source) {
+        true => format!(" --type {}", shell_word(type_name)),
+        false => String::new(),
     };
-    Some(format!(
-        "{what}, or if that handler has moved, run `inbox waiting reassign --consumer {consumer} --source {} {change}`",
-        shell_word(source)
-    ))
-}
-
-/// Says how to end the local subscription that brings more messages like this unmatched one, if there is one.
-fn unsubscribing(
-    message: &WaitingDetails,
-    running: &[&ProcessReport],
-    destinations: &Destinations,
-) -> Option<String> {
-    let (consumer, source) = (&message.entry.consumer, &message.source);
-    let subscription = destinations.get(source)?.get(consumer)?;
-    // A replay can bring back a message whose type is already unsubscribed. The command then only dead-letters it.
-    let type_name = message.message_type.as_deref();
-    let selecting = subscription.selecting(type_name).or(type_name)?;
-    let all = running.iter().flat_map(|report| &report.leases);
-    let mut types = all
-        .filter(|it| it.consumer == *consumer)
-        .flat_map(|it| &it.types);
-    let rest = match types.any(|(of, _)| of == source) {
+    let change = match (is_local, own.is_empty(), of_type.is_empty()) {
+        (true, ..) => "--to-consumer NAME --to-source NAME",
+        (_, true, _) => "--to-consumer NAME",
+        (.., false) => "--to-source NAME --to-type NAME",
+        _ => "--to-source NAME",
+    };
+    // The consumer's messages from other sources would match too.
+    let retiring = match is_local && (own.is_empty() || !of_type.is_empty()) {
         true => format!(
-            " --type {}`, which dead-letters its waiting messages",
-            shell_word(selecting)
+            "; if it was retired, run `inbox waiting dead-letter --consumer {consumer}{of_type}`"
         ),
-        false => "`, and then `inbox waiting dead-letter` for the messages that still wait; if it was renamed, \
-            unsubscribe before you reassign, and do not start the old version, because both names get every message"
-            .to_owned(),
+        false => String::new(),
     };
     Some(format!(
-        "; if it was retired, run `inbox outbox unsubscribe {} {consumer}{rest}",
+        "{what}, or if that handler has moved, run `inbox waiting reassign --consumer {consumer} --source {}{of_type} \
+         {change}`{retiring}",
         shell_word(source)
     ))
 }

@@ -104,6 +104,7 @@ async fn change_all<Db: InboxDatabase>(
 
     let messages = admin.messages();
     messages.dead_letter(id).await?;
+    messages.dead_letter_all(text, None, drop).await?;
     messages.reassign(change).await?;
     messages.rerun(filter, request, drop).await?;
     messages.resume(id).await?;
@@ -120,6 +121,5 @@ async fn change_all<Db: InboxDatabase>(
     outbox.reset_retention().await?;
     outbox.retry(id).await?;
     outbox.retry_all().await?;
-    outbox.unsubscribe(text, text, None).await?;
     Ok(())
 }

@@ -78,7 +78,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             ))
         } else if !has_relay {
             let text = "no running process has a relay with a publisher; start one, or for messages that were \
-                published with `.local()`, add a `SourceConfig::local()` source with the name of their destination";
+                published with `.local()`, add a `SourceConfig::local()` source to the consumer that they are sent to";
             Some(text.to_owned())
         } else {
             let blocking = dead.as_ref().filter(|_| size.deferred > 0);

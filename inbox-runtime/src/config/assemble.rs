@@ -1,5 +1,6 @@
 //! Assembles an inbox from a validated configuration.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::observe::{
     SourceTracker, Subject, Workers,
 };
 use crate::outbox::Relay;
-use crate::process::{Attempts, Registered, Sharing, Turnstiles, listens_to};
+use crate::process::{Attempts, Registered, Sharing, Turnstiles};
 use crate::records::ConsumerRecords;
 use crate::reports::Reporter;
 use crate::routing::{Route, Subscriber};
@@ -52,7 +53,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
         &config.settings.retention,
         &config.durability.required(),
         has_publisher,
-        config.destinations(),
     );
     let alerts = Alerts::default();
     let backlog = backlog(&config);
@@ -198,7 +198,9 @@ fn route<Db: InboxDatabase>(
     all: &[Arc<Subscriber<Db>>],
     alerts: &Alerts,
 ) -> Route<Db> {
-    let listening = all.iter().filter(|it| listens_to(&it.handler.spec, name));
+    let listening = all
+        .iter()
+        .filter(|it| source.reaches(name, &it.handler.spec));
     let subscribers = Vec::from_iter(listening.cloned());
     let specs = || all.iter().map(|it| &it.handler.spec);
     let mut recipients = Vec::from_iter(specs().filter(|spec| identifies_for(spec, name, source)));
@@ -219,7 +221,12 @@ fn route<Db: InboxDatabase>(
         tenant_header: config.tenant_header(),
         recipients: recipients.iter().map(|spec| spec.consumer).collect(),
         subscribers,
-        ignored: Arc::new(config.ignored.clone()),
+        // The relay stores a local message without knowing the handlers, so nothing can drop it by its type.
+        ignored: Arc::new(if source.is_local {
+            BTreeSet::new()
+        } else {
+            config.ignored.clone()
+        }),
         ignores_unknown_types: source.ignores_unknown_types,
         retries_vary: source.has_varying_retries(),
         unrouted: Arc::new(Counters::new(alerts.about(Subject::source(name)))),
@@ -236,7 +243,7 @@ fn subscriptions<Db: InboxDatabase>(config: &Config<Db>, consumer: &str) -> Subs
     for spec in config.specs().filter(|spec| spec.consumer == consumer) {
         for (name, source) in config
             .all_sources()
-            .filter(|(name, _)| listens_to(&spec, name))
+            .filter(|(name, source)| source.reaches(name, &spec))
         {
             if spec.on.is_empty() {
                 all.sources.insert(name.to_owned());

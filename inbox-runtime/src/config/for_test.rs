@@ -13,7 +13,6 @@ use super::builder::InboxBuilder;
 use super::values::Config;
 use crate::brokers::memory::{MemoryBroker, MemorySource};
 use crate::db::InboxDatabase;
-use crate::process::listens_to;
 use crate::settings::{Durability, SourceConfig};
 
 impl<Db: InboxDatabase> InboxBuilder<Db> {
@@ -82,7 +81,7 @@ fn replace_sources<Db: InboxDatabase>(config: &mut Config<Db>, broker: &MemoryBr
     for (name, source) in &mut config.sources {
         let real = match &source.broker {
             Some(real) => real.capabilities(),
-            None if specs.iter().any(|spec| listens_to(spec, name)) => {
+            None if specs.iter().any(|spec| source.reaches(name, spec)) => {
                 Capabilities::new().has_broker_ids(source.has_broker_ids())
             }
             None => continue,

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use inbox_core::__internal::HandlerSpec;
 
 use super::values::{Config, identifies_for};
-use crate::db::{Destinations, InboxDatabase, LocalOptions};
-use crate::process::listens_to;
+use crate::db::InboxDatabase;
 use crate::settings::{IdRule, RoutingEntry, Subscription};
 
 impl<Db: InboxDatabase> Config<Db> {
@@ -14,27 +13,6 @@ impl<Db: InboxDatabase> Config<Db> {
         self.specs()
             .flat_map(|spec| self.routing_entries(&spec))
             .collect()
-    }
-
-    /// Returns the subscriptions to the local sources.
-    pub(super) fn destinations(&self) -> Destinations {
-        let mut all = Destinations::new();
-        for name in self.local_sources() {
-            for spec in self.specs().filter(|spec| listens_to(spec, name)) {
-                let subscribers = all.entry(name.to_owned()).or_default();
-                let own = subscribers.entry(spec.consumer.to_owned()).or_default();
-                let options = LocalOptions {
-                    is_ordered: spec.order_by.is_some(),
-                    needs_key: spec.order_by.is_some() && spec.is_stored(),
-                    tenant_header: self.tenant_header(),
-                    ..LocalOptions::default()
-                };
-                own.add_types(spec.on, &options);
-                own.ignored.clone_from(&self.ignored);
-                own.has_created_at = spec.created_at.is_some();
-            }
-        }
-        all
     }
 
     /// Returns one entry for each combination of a source and a type that a handler takes.

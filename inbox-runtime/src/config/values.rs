@@ -18,7 +18,6 @@ use crate::context::Classifiers;
 use crate::context::SessionLimits;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
-use crate::process::listens_to;
 use crate::settings::{DIRECT, Durability, Settings, SourceConfig};
 
 const DEFAULT_PREFETCH_PER_WORKER: usize = 32;
@@ -180,13 +179,8 @@ impl<Db: InboxDatabase> Config<Db> {
         self.source_names().any(|source| source == name)
     }
 
-    pub(super) fn local_sources(&self) -> impl Iterator<Item = &str> {
-        let local = self.all_sources().filter(|(_, source)| source.is_local);
-        local.map(|(name, _)| name)
-    }
-
     pub(super) fn has_relay(&self) -> bool {
-        !self.publishers.is_empty() || self.local_sources().next().is_some()
+        !self.publishers.is_empty() || self.all_sources().any(|(_, source)| source.is_local)
     }
 
     /// Returns `true` for a service that only sends.
@@ -286,5 +280,5 @@ impl<Db: InboxDatabase> Config<Db> {
 
 /// Returns `true` if new messages of the source `name` can reach a handler. `process` cannot feed a stored one.
 pub(super) fn identifies_for(spec: &HandlerSpec, name: &str, source: &SourceConfig) -> bool {
-    listens_to(spec, name) && (source.broker.is_some() || source.is_local || !spec.is_stored())
+    source.reaches(name, spec) && (source.broker.is_some() || source.is_local || !spec.is_stored())
 }

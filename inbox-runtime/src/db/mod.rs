@@ -113,7 +113,6 @@ pub use values::dead_letter::{
     ExistingEntry, UnknownReason,
 };
 pub use values::failure_text::FailureText;
-pub(crate) use values::local::{Destinations, LocalOptions, LocalSubscription, Subscribers};
 pub(crate) use values::obstacle::Obstacle;
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;

@@ -143,9 +143,7 @@ impl<Db: InboxDatabase> ProcessOne for Processor<Db> {
 impl<Db: InboxDatabase> Shared<Db> {
     async fn process(&self, request: ProcessRequest) -> Result<Outcome, ProcessError> {
         let route = self.route(request.source.as_deref())?;
-        let only = request
-            .only
-            .map(|only| only.find(&self.handlers, &route.source));
+        let only = request.only.map(|only| only.find(&self.handlers, route));
         let only = only.transpose()?;
         let mut received = Received::new(request.envelope);
         let targets = match route.format.apply(&self.cx, &mut received).await {

@@ -10,7 +10,8 @@ use inbox_core::__internal::HandlerSpec;
 
 use super::outcome::ProcessError;
 use crate::db::InboxDatabase;
-use crate::process::{Registered, listens_to, takes_type};
+use crate::process::{Registered, takes_type};
+use crate::routing::Route;
 use crate::wording::list;
 
 /// The only handler that a call may run.
@@ -32,18 +33,24 @@ impl Only {
     pub(super) fn find<'h, Db: InboxDatabase>(
         self,
         handlers: &'h [Arc<Registered<Db>>],
-        source: &str,
+        route: &Route<Db>,
     ) -> Result<&'h HandlerSpec, ProcessError> {
         let handler = self.name;
         let mut specs = handlers.iter().map(|it| &it.spec);
         match specs.find(|spec| spec.companion == Some(self.companion)) {
             None => Err(ProcessError::UnregisteredHandler { handler }),
             Some(spec) if spec.is_stored() => Err(ProcessError::StoredHandler { handler }),
-            Some(spec) if !listens_to(spec, source) => Err(ProcessError::WrongSource {
-                handler,
-                name: source.to_owned(),
-                expected: list(spec.from.iter().copied()),
-            }),
+            Some(spec)
+                if route
+                    .handlers()
+                    .all(|it| it.spec.companion != spec.companion) =>
+            {
+                Err(ProcessError::WrongSource {
+                    handler,
+                    name: route.source.clone(),
+                    expected: list(spec.from.iter().copied()),
+                })
+            }
             Some(spec) => Ok(spec),
         }
     }

@@ -60,7 +60,7 @@ pub struct Counts {
     pub duplicates: u64,
     /// Deliveries that were dropped because of [`InboxBuilder::ignore`](crate::InboxBuilder::ignore) or
     /// [`SourceConfig::ignore_unknown_types`](crate::SourceConfig::ignore_unknown_types). They belong to no consumer,
-    /// so only the total has them. A local message is counted by the process that relays it.
+    /// so only the total has them.
     pub ignored: u64,
     /// Messages that were dead-lettered.
     pub dead_letters: u64,

@@ -1,10 +1,13 @@
 //! Moves local messages from the outbox to the messages table, where they are stored messages like any other.
 //!
-//! - Only the outbox's row and the recorded subscriptions decide who gets a message, so every relay does the same.
-//! - A round reads the record after its messages, so it knows every consumer that started before they were published.
-//! - The new rows commit with the deletion of the outbox's row, so a crash leaves exactly one of them.
+//! - The destination is the name of a consumer, so each message becomes one row, whichever versions are running.
+//! - The row says nothing about a handler. It waits until a process of that consumer takes its type.
+//! - The row commits with the deletion of the outbox's row, so a crash leaves exactly one of them.
+//!
+//! A publisher cannot write the row itself. One with a key that committed late would be behind the key's done rows,
+//! where nothing looks for it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
@@ -18,34 +21,22 @@ use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::context::Context;
 use crate::db::{
     ClaimKey, Content, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, InboxDatabase,
-    LocalOptions, NewMessage, OutboxMessage, Position, PublishOutcome, Recipients, Session,
-    StoreOutcome, StoredKey, Subscribers, UNKNOWN_TENANT, WaitingMessage,
+    NewMessage, OutboxMessage, Position, PublishOutcome, Session, StoreOutcome, StoredKey,
+    UNKNOWN_TENANT, WaitingMessage,
 };
 use crate::log_limit::log_limited;
 use crate::observe::{Counters, Event};
-use crate::process::{
-    BLOCKED, Invalid, LATE, LOCAL_COLLISION, Registered, listens_to, log_dead_letter, takes_type,
-};
+use crate::process::{Invalid, LATE, LOCAL_COLLISION, Registered, log_dead_letter, takes_type};
 
-const NO_CONSUMER: &str = "the local destination has no consumer; start an inbox with a handler for the local source \
-    of that name, or run `inbox outbox redirect`";
+const NO_CONSUMER: &str = "no consumer of this name has started with a local source; start one with \
+    `.source(NAME, SourceConfig::local())` and `consumer = NAME`, or run `inbox outbox redirect`";
 
-const NO_KEY: &str = "the message has no ordering key, but its handler has `order_by`; publish such messages with \
-    `.key(..)`, and replay this one to run it outside any order";
-
-/// A consumer's copy of a message that ended without a row, so that no worker will count it.
-pub(super) struct Unstored {
-    destination: String,
+/// A message that ended without a row, so that no worker will count it.
+pub(crate) struct Unstored {
+    consumer: String,
     message_type: Option<String>,
-    consumer: Option<String>,
-    is_collision: bool,
-    end: End,
-}
-
-enum End {
-    Duplicate,
-    Ignored,
-    DeadLetter(FailureText),
+    /// `None` for a duplicate.
+    dead_letter: Option<(DeadLetterReason, FailureText)>,
 }
 
 impl Unstored {
@@ -56,41 +47,34 @@ impl Unstored {
         unrouted: &Counters,
     ) {
         let handler = handlers.iter().find(|it| {
-            self.consumer.as_deref() == Some(it.spec.consumer)
-                && listens_to(&it.spec, &self.destination)
-                && takes_type(&it.spec, self.message_type.as_deref())
+            self.consumer == it.spec.consumer && takes_type(&it.spec, self.message_type.as_deref())
         });
         let counters = handler.map_or(unrouted, |it| &it.counters);
-        if self.is_collision {
+        let Some((reason, failure)) = self.dead_letter else {
+            return counters.count(Event::Duplicate);
+        };
+        if reason == DeadLetterReason::Collision {
             counters.count(Event::Collision);
         }
-        match self.end {
-            End::Duplicate => counters.count(Event::Duplicate),
-            End::Ignored => {
-                let type_name = self.message_type.unwrap_or_default();
-                counters.count_ignored(&self.destination, &type_name, false);
-            }
-            End::DeadLetter(failure) => {
-                counters.record_dead_letter(failure.as_str(), false);
-                counters.count(Event::DeadLetter);
-            }
-        }
+        counters.record_dead_letter(failure.as_str(), false);
+        counters.count(Event::DeadLetter);
     }
 }
 
-/// A message that has an id and subscribers.
+/// A message that has an id and a consumer.
 struct Local<'a> {
     outgoing: &'a OutboxMessage,
+    consumer: &'a str,
     id: MessageId,
     key: Option<StoredKey>,
     content: Content<'a>,
-    subscribers: &'a Subscribers,
+    has_created_at: bool,
 }
 
 /// Stores messages in the open transaction, and returns their outcomes. One that is behind a failed message gets none.
 ///
-/// Also returns the copies to count after the commit.
-pub(super) async fn deliver<Db: InboxDatabase>(
+/// Also returns the messages to count after the commit.
+pub(crate) async fn deliver<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
     messages: &[OutboxMessage],
@@ -98,14 +82,19 @@ pub(super) async fn deliver<Db: InboxDatabase>(
     if messages.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    let destinations = session.relay().get().await?.destinations;
+    // This follows the read of the messages, so it has every consumer that started before they were published.
+    let records = session.consumers().all().await?;
+    let rules = HashMap::<_, _>::from_iter(
+        records
+            .iter()
+            .filter_map(|it| Some((&it.name, it.local_rule()?))),
+    );
     let (mut outcomes, mut ready) = (Outcomes::default(), Vec::new());
     for message in messages {
-        let subscribers = destinations.get(&message.destination);
-        match subscribers.filter(|it| !it.is_empty()) {
+        match rules.get(&message.destination) {
             _ if outcomes.blocks(message) => {}
             None => outcomes.retry(message, FailureText::new(NO_CONSUMER)),
-            Some(subscribers) => match Local::new(message, subscribers) {
+            Some(rule) => match Local::new(message, rule.has_created_at) {
                 Ok(local) => ready.push(local),
                 Err(error) => outcomes.reject(message, &error, cx.settings.relay.after_dead_letter),
             },
@@ -193,7 +182,7 @@ impl<'a> Outcomes<'a> {
 }
 
 impl<'a> Local<'a> {
-    fn new(outgoing: &'a OutboxMessage, subscribers: &'a Subscribers) -> Result<Self, BoxError> {
+    fn new(outgoing: &'a OutboxMessage, has_created_at: bool) -> Result<Self, BoxError> {
         let envelope = outgoing.envelope.as_ref().map_err(String::clone)?;
         let mut id = MessageId::new(envelope.id.as_deref().unwrap_or_default())?;
         if let Some(tenant) = &outgoing.tenant {
@@ -206,63 +195,49 @@ impl<'a> Local<'a> {
             key: key.map(|key| StoredKey::new(&stored_id(key, id.tenant()))),
             outgoing,
             id,
+            consumer: &outgoing.destination,
             content,
-            subscribers,
+            has_created_at,
         })
     }
 
-    fn letter<'s>(
-        &'s self,
-        consumer: Option<&'s str>,
-        reason: DeadLetterReason,
-        text: &'s FailureText,
-    ) -> DeadLetter<'s> {
-        let mut letter = DeadLetter::new(&self.outgoing.destination, self.content, reason, text);
-        letter.consumer = consumer;
+    /// Returns the key of the claim. `tenant_header` is where this inbox reads the tenants of a broker's messages.
+    fn identify(&self, tenant_header: Option<&str>) -> Result<ClaimKey<'_>, Invalid> {
+        let envelope = self.content.original;
+        if self.id.tenant().is_none() {
+            check_without_tenant(envelope, tenant_header)
+                .map_err(|problem| Invalid::NoTenant(problem, None))?;
+        }
+        let created_at = self
+            .has_created_at
+            .then(|| envelope.created_at(&Place::header(CREATED_AT), &self.id));
+        Ok(ClaimKey {
+            created_at: created_at.transpose().map_err(Invalid::NoCreatedAt)?,
+            ..ClaimKey::new(self.consumer, self.id.stored())
+        })
+    }
+
+    fn letter<'s>(&'s self, reason: DeadLetterReason, text: &'s FailureText) -> DeadLetter<'s> {
+        let mut letter = DeadLetter::new(self.consumer, self.content, reason, text);
+        letter.consumer = Some(self.consumer);
         letter.id = Some(self.id.stored());
         letter.tenant = self.id.tenant();
         letter
     }
 
-    fn duplicate(&self, consumer: Option<&str>, is_collision: bool) -> Unstored {
+    fn unstored(&self, letter: Option<&DeadLetter<'_>>) -> Unstored {
         Unstored {
-            destination: self.outgoing.destination.clone(),
+            consumer: self.consumer.to_owned(),
             message_type: self.content.original.type_name().map(Into::into),
-            consumer: consumer.map(str::to_owned),
-            is_collision,
-            end: End::Duplicate,
+            dead_letter: letter.map(|it| (it.reason, it.text.clone())),
         }
-    }
-
-    /// Returns the key of a consumer's claim.
-    fn identify<'s>(
-        &'s self,
-        consumer: &'s str,
-        options: &LocalOptions,
-        has_created_at: bool,
-    ) -> Result<ClaimKey<'s>, Invalid> {
-        let envelope = self.content.original;
-        if self.id.tenant().is_none() {
-            check_without_tenant(envelope, options.tenant_header.as_deref())
-                .map_err(|problem| Invalid::NoTenant(problem, None))?;
-        }
-        let created_at =
-            has_created_at.then(|| envelope.created_at(&Place::header(CREATED_AT), &self.id));
-        Ok(ClaimKey {
-            created_at: created_at.transpose().map_err(Invalid::NoCreatedAt)?,
-            ..ClaimKey::new(consumer, self.id.stored())
-        })
     }
 }
 
-/// One consumer's copy of a message.
-struct Routed<'a> {
-    local: &'a Local<'a>,
-    options: &'a LocalOptions,
-    key: ClaimKey<'a>,
-}
+/// A message with the key of its claim.
+type Identified<'a> = (&'a Local<'a>, ClaimKey<'a>);
 
-/// Stores each message for the consumers that take its type, or else dead-letters it.
+/// Stores each message for its consumer, or else dead-letters it.
 async fn write<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
@@ -272,32 +247,16 @@ async fn write<Db: InboxDatabase>(
     let mut by_consumer = BTreeMap::<&str, Vec<_>>::new();
     let mut unstored = Vec::new();
     for &local in messages {
-        let (type_name, mut is_taken) = (local.content.original.type_name(), false);
-        for (consumer, subscription) in local.subscribers {
-            let Some(options) = subscription.options(type_name.as_deref()) else {
-                continue;
-            };
-            is_taken = true;
-            match local.identify(consumer, options, subscription.has_created_at) {
-                Ok(key) => {
-                    let routed = Routed {
-                        local,
-                        options,
-                        key,
-                    };
-                    by_consumer.entry(consumer).or_default().push(routed);
-                }
-                Err(why) => {
-                    unstored.push(dead_letter_invalid(session, local, consumer, &why).await?)
-                }
-            }
-        }
-        if !is_taken {
-            unstored.push(drop_or_dead_letter(session, local, type_name.as_deref()).await?);
+        match local.identify(cx.session_config.tenant_header()) {
+            Ok(key) => by_consumer
+                .entry(local.consumer)
+                .or_default()
+                .push((local, key)),
+            Err(why) => unstored.push(dead_letter_invalid(session, local, &why).await?),
         }
     }
-    for (consumer, routed) in by_consumer {
-        let mut rest = &routed[..];
+    for (consumer, identified) in by_consumer {
+        let mut rest = &identified[..];
         while !rest.is_empty() {
             let (batch, later) = rest.split_at(batch_size(rest));
             unstored.extend(store(session, consumer, batch).await?);
@@ -311,27 +270,30 @@ async fn write<Db: InboxDatabase>(
 }
 
 /// Returns how many of the first messages one insert can take. A repeated id must find the row of its first copy.
-fn batch_size(messages: &[Routed<'_>]) -> usize {
+fn batch_size(messages: &[Identified<'_>]) -> usize {
     let (mut ids, mut bytes) = (HashSet::new(), 0);
-    let fitting = messages.iter().take(MAX_INSERT_ROWS).take_while(|it| {
-        bytes += it.local.content.original.payload.len();
-        bytes <= MAX_INSERT_BYTES && ids.insert(it.key.message_id)
-    });
+    let fitting = messages
+        .iter()
+        .take(MAX_INSERT_ROWS)
+        .take_while(|(local, key)| {
+            bytes += local.content.original.payload.len();
+            bytes <= MAX_INSERT_BYTES && ids.insert(key.message_id)
+        });
     fitting.count().max(1)
 }
 
 async fn store<Db: InboxDatabase>(
     session: &mut Session<Db>,
     consumer: &str,
-    batch: &[Routed<'_>],
+    batch: &[Identified<'_>],
 ) -> sqlx::Result<Vec<Unstored>> {
-    let new = Vec::from_iter(batch.iter().map(|it| NewMessage {
+    let new = Vec::from_iter(batch.iter().map(|&(local, key)| NewMessage {
         message: WaitingMessage {
-            key: it.key,
-            source: &it.local.outgoing.destination,
-            content: it.local.content,
+            key,
+            source: consumer,
+            content: local.content,
         },
-        ordering_key: it.local.key.as_ref().filter(|_| it.options.is_ordered),
+        ordering_key: local.key.as_ref(),
         not_before: None,
     }));
     let outcomes = session
@@ -339,83 +301,46 @@ async fn store<Db: InboxDatabase>(
         .store(consumer, &new, Position::START)
         .await?;
     let mut unstored = Vec::new();
-    for (routed, outcome) in batch.iter().zip(outcomes) {
-        let (local, key) = (routed.local, routed.key);
+    for (&(local, key), outcome) in batch.iter().zip(outcomes) {
         let (reason, text) = match outcome {
-            // Storing it first has shown that it is neither late nor a copy, which must not become a dead letter.
-            StoreOutcome::Stored if routed.options.needs_key && local.key.is_none() => {
-                session.messages().withdraw(key).await?;
-                (DeadLetterReason::NoOrderingKey, NO_KEY)
-            }
             StoreOutcome::Stored => continue,
             StoreOutcome::Late => (DeadLetterReason::Late, LATE),
             StoreOutcome::Known(copy) if !copy.differs => {
                 if copy.is_dead {
-                    let (source, content) = (&local.outgoing.destination, local.content);
-                    session
-                        .dead_letters()
-                        .take_copy(key, source, content, false)
+                    let letters = session.dead_letters();
+                    letters
+                        .take_copy(key, consumer, local.content, false)
                         .await?;
                 }
-                unstored.push(local.duplicate(Some(consumer), false));
+                unstored.push(local.unstored(None));
                 continue;
             }
-            StoreOutcome::Known(copy) if copy.is_dead => (DeadLetterReason::Blocked, BLOCKED),
+            StoreOutcome::Known(copy) if copy.is_dead => {
+                (DeadLetterReason::Blocked, LOCAL_COLLISION)
+            }
             StoreOutcome::Known(_) => (DeadLetterReason::Collision, LOCAL_COLLISION),
         };
         let text = FailureText::new(text);
-        let mut letter = local.letter(Some(consumer), reason, &text);
+        let mut letter = local.letter(reason, &text);
         letter.created_at = key.created_at;
         unstored.push(dead_letter(session, local, &letter).await?);
     }
     Ok(unstored)
 }
 
-/// Dead-letters a message that a consumer cannot claim.
+/// Dead-letters a message that its consumer cannot claim.
 async fn dead_letter_invalid<Db: InboxDatabase>(
     session: &mut Session<Db>,
     local: &Local<'_>,
-    consumer: &str,
     why: &Invalid,
 ) -> sqlx::Result<Unstored> {
     let text = why.text();
-    let mut letter = local.letter(Some(consumer), why.reason(), &text);
+    let mut letter = local.letter(why.reason(), &text);
     // Under its plain id, the dead letter would block a message that rightly has no tenant.
     let of_unknown_tenant = stored_id(local.id.as_str(), Some(UNKNOWN_TENANT));
     if letter.reason == DeadLetterReason::InvalidTenant {
         letter.id = Some(StoredId::from_encoded(&of_unknown_tenant));
     }
-    dead_letter(session, local, &letter).await
-}
-
-/// Finishes a message that no consumer takes. A replay offers it to all subscribers, like a broker's message.
-async fn drop_or_dead_letter<Db: InboxDatabase>(
-    session: &mut Session<Db>,
-    local: &Local<'_>,
-    type_name: Option<&str>,
-) -> sqlx::Result<Unstored> {
-    let mut subscriptions = local.subscribers.values();
-    let text = match type_name {
-        Some(name) if subscriptions.any(|it| it.ignored.contains(name)) => {
-            return Ok(Unstored {
-                end: End::Ignored,
-                ..local.duplicate(None, false)
-            });
-        }
-        Some(name) => FailureText::new(format_args!(
-            "no consumer of the local destination takes messages of type {name:?}; add it to the `on` of a handler, \
-             or to the builder's `.ignore(..)`"
-        )),
-        None => FailureText::new(
-            "the message has no type, and the handlers of its local destination take only some types; publish it with \
-             `.message_type(..)`, or remove a handler's `on`",
-        ),
-    };
-    let recipients =
-        Recipients::from_iter(local.subscribers.keys().map(String::as_str)).to_string();
-    let mut letter = local.letter(None, DeadLetterReason::UnknownType, &text);
-    letter.recipients = Some(&recipients);
-    letter.is_local = true;
     dead_letter(session, local, &letter).await
 }
 
@@ -425,17 +350,11 @@ async fn dead_letter<Db: InboxDatabase>(
     letter: &DeadLetter<'_>,
 ) -> sqlx::Result<Unstored> {
     if session.dead_letters().was_discarded(letter, false).await? {
-        return Ok(local.duplicate(letter.consumer, false));
+        return Ok(local.unstored(None));
     }
     session
         .store_dead_letter(letter, ExistingEntry::Reopen)
         .await?;
     log_dead_letter(letter, None);
-    Ok(Unstored {
-        end: End::DeadLetter(letter.text.clone()),
-        ..local.duplicate(
-            letter.consumer,
-            letter.reason == DeadLetterReason::Collision,
-        )
-    })
+    Ok(local.unstored(Some(letter)))
 }

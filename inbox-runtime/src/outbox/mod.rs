@@ -3,7 +3,7 @@
 // The relay takes messages from the outbox, sends them, and records the outcomes.
 // `db/tables/outbox` keeps them in order.
 mod cursor;
-mod local;
+pub(crate) mod local;
 mod outcome;
 mod resends;
 mod rests;

@@ -59,11 +59,6 @@ impl<Db: InboxDatabase> Registered<Db> {
     }
 }
 
-/// Returns `true` if a handler takes messages from this source.
-pub(crate) fn listens_to(spec: &HandlerSpec, source: &str) -> bool {
-    spec.from.is_empty() || spec.from.contains(&source)
-}
-
 /// Returns `true` if a handler takes messages of this type.
 pub(crate) fn takes_type(spec: &HandlerSpec, type_name: Option<&str>) -> bool {
     spec.on.is_empty() || type_name.is_some_and(|name| spec.on.contains(&name))

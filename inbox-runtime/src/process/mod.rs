@@ -25,13 +25,13 @@ mod transform;
 pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
 pub(crate) use connection::{Connection, Turnstiles};
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
-pub(crate) use handler::{Registered, listens_to, takes_type};
+pub(crate) use handler::{Registered, takes_type};
 pub(crate) use message::{History, LeasedRow, Message, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
-    Action, BLOCKED, Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late,
-    finish_copy, log_dead_letter, park, park_unidentified, route_row,
+    Action, Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late, finish_copy,
+    log_dead_letter, park, park_unidentified, route_row,
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::Sharing;

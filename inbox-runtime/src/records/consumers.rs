@@ -9,14 +9,11 @@ use inbox_core::__internal::ErrorClass;
 use indexmap::IndexMap;
 
 use super::id_rules::{IdChange, Rules};
-use super::relay::{DeclaredRelay, subscribe};
+use super::relay::DeclaredRelay;
 use super::usage::replace_unused;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
-use crate::db::{
-    ConsumerRow, Destinations, InboxDatabase, LocalSubscription, Owner, RecordedRetention,
-    Standbys, period_start,
-};
+use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
 use crate::log_limit::log_limited;
 use crate::maintenance::partitions;
 use crate::observe::{AlertKind, Monitor, Subject};
@@ -61,7 +58,6 @@ impl From<sqlx::Error> for NotRegistered {
 pub(crate) struct ConsumerRecords {
     by_name: BTreeMap<String, Declared>,
     relay: Option<DeclaredRelay>,
-    local: Destinations,
     /// Whether the last attempt to update the rows succeeded.
     is_written: bool,
 }
@@ -72,7 +68,6 @@ impl ConsumerRecords {
         retention: &Retention,
         standbys: &Standbys,
         has_publisher: bool,
-        local: Destinations,
     ) -> Self {
         let whole_seconds = |time: Duration| Some(Duration::from_secs(time.as_secs()));
         let mut all = BTreeMap::<_, Declared>::new();
@@ -99,7 +94,6 @@ impl ConsumerRecords {
                 retention: whole_seconds(retention.sent),
                 standbys: standbys.clone(),
             }),
-            local,
             is_written: false,
         }
     }
@@ -121,10 +115,6 @@ impl ConsumerRecords {
             }
             rows = cx.consumer_records().await?;
         }
-        // Relays must know these consumers before this process publishes a message for them.
-        subscribe(cx, &self.local, LocalSubscription::replace_options)
-            .boxed()
-            .await?;
         // Other processes must know about the standbys before this one commits a message.
         let can_wait = self.by_name.values().all(|it| it.standbys.is_empty())
             && self.relay.as_ref().is_none_or(|it| it.standbys.is_empty());
@@ -261,9 +251,6 @@ impl ConsumerRecords {
                     let detail = untimed.swap_remove(name);
                     update_alert(&cx.monitor, name, AlertKind::CreatedAtMissing, detail);
                 }
-                subscribe(&cx, &self.local, LocalSubscription::add_missing)
-                    .boxed()
-                    .await?;
                 self.write(&cx, &mut rows, false).await?;
                 let created = self.create_partitions(&cx, &rows).await;
                 cx.record_run(&mut of_partitions, &created);

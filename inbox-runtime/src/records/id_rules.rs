@@ -32,6 +32,13 @@ pub(crate) struct IdChange {
     usage: Usage,
 }
 
+/// All that a relay must know about a consumer to store its local messages.
+#[derive(Clone, Copy)]
+pub(crate) struct LocalRule {
+    /// Whether any recorded rule has one. It selects the claim's partition, so an old version must not turn it off.
+    pub(crate) has_created_at: bool,
+}
+
 /// The reason why the recorded rules cannot simply be replaced.
 pub(super) enum Usage {
     /// A row has an id of the consumer, or the purge may have removed one.
@@ -49,6 +56,16 @@ impl ConsumerRow {
         // Skipping a rule whose form has changed would make its consumer look new, and any rule could start.
         let rules = items.iter().filter(|item| item.get("consumer").is_some());
         rules.map(RoutingEntry::from_record).collect()
+    }
+
+    /// Returns `None` unless the consumer has started with its local source.
+    pub(crate) fn local_rule(&self) -> Option<LocalRule> {
+        let entries = self.routing_entries()?;
+        let has_created_at = entries.iter().any(RoutingEntry::has_created_at);
+        entries
+            .iter()
+            .any(RoutingEntry::is_local)
+            .then_some(LocalRule { has_created_at })
     }
 
     /// Returns the change that must be accepted before a process with these rules may start.

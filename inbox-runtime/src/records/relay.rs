@@ -9,7 +9,7 @@ use sqlx::Pool;
 
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
-use crate::db::{Destinations, InboxDatabase, LocalSubscription, RelayRow, RelayRows, Standbys};
+use crate::db::{InboxDatabase, RelayRow, RelayRows, Standbys};
 use crate::settings::BrokerName;
 use crate::wording::list;
 
@@ -26,47 +26,18 @@ impl DeclaredRelay {
         cx: &Context<Db>,
     ) -> sqlx::Result<RelayRow> {
         // The longer retention wins, and standbys add up.
-        merge_into_record(cx, |record| {
+        let merge = |record: &mut RelayRow| {
             record.retention = record.retention.max(self.retention);
             record.standbys = self.standbys.clone().union(&record.standbys);
-        })
-        .await
-    }
-}
-
-/// Records the subscriptions of this process. `apply` gets a recorded one, and the process's own.
-pub(super) async fn subscribe<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    own: &Destinations,
-    apply: fn(&mut LocalSubscription, &LocalSubscription),
-) -> sqlx::Result<()> {
-    if own.is_empty() {
-        return Ok(());
-    }
-    let merge = |record: &mut RelayRow| {
-        for (name, subscribers) in own {
-            let recorded = record.destinations.entry(name.clone()).or_default();
-            for (consumer, subscription) in subscribers {
-                let recorded = recorded.entry(consumer.clone()).or_default();
-                apply(recorded, subscription);
-            }
+        };
+        let before = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
+        let mut merged = before.clone();
+        merge(&mut merged);
+        if merged != before {
+            update_record(cx, merge).await?;
         }
-    };
-    merge_into_record(cx, merge).await.map(drop)
-}
-
-/// Applies `merge` to the record, and writes only if that changes it. Returns the record as it was before.
-async fn merge_into_record<Db: InboxDatabase>(
-    cx: &Context<Db>,
-    merge: impl Fn(&mut RelayRow) + Send + Sync,
-) -> sqlx::Result<RelayRow> {
-    let before = read_record::<Db>(&cx.pool, cx.session_config.statements()).await?;
-    let mut merged = before.clone();
-    merge(&mut merged);
-    if merged != before {
-        update_record(cx, merge).await?;
+        Ok(before)
     }
-    Ok(before)
 }
 
 /// Returns whether this name is already recorded, or a startup problem if the outbox belongs to another broker.

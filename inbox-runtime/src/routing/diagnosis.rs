@@ -84,7 +84,10 @@ impl<Db: InboxDatabase> Route<Db> {
             let problem = envelope.created_at(from, &id).err();
             problems.extend(problem.map(Invalid::NoCreatedAt));
         }
-        if let Some(by) = spec.order_by.filter(|by| envelope.text_in(by).is_none()) {
+        if let Some(by) = spec
+            .order_by
+            .filter(|by| !self.is_local && envelope.text_in(by).is_none())
+        {
             problems.push(self.missing_key(envelope, by));
         }
         let due = spec.not_before.map(|from| envelope.not_before(from));

@@ -133,6 +133,10 @@ impl<Db: InboxDatabase> Route<Db> {
                 self.unrouted.count_ignored(&self.source, name, is_unknown);
                 return None;
             }
+            Some(name) if self.is_local => format!(
+                "no handler takes local messages of type {name:?}, only {}; add it to the `on` of a handler",
+                self.types_taken()
+            ),
             Some(name) if self.ignores_unknown_types => format!(
                 "no handler takes messages of type {name:?}, only {}, and `ignore_unknown_types` drops only new \
                  deliveries; add it to the `on` of a handler, or discard this message",

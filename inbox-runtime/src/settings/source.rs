@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::__internal::HandlerSpec;
 use inbox_core::adapter::{Peer, Source};
 use inbox_core::{Envelope, HandlerError, Place};
 
@@ -89,8 +90,9 @@ impl SourceConfig {
         }
     }
 
-    /// Creates a source that receives the [local](crate::outbox::Publishing::local) messages with its name as their
-    /// destination. See the [guide](crate::guide::local_messages).
+    /// Creates the source of a consumer's [local messages](crate::guide::local_messages).
+    ///
+    /// Give it the consumer's name, which is also the destination of those messages. Other consumers cannot read it.
     ///
     /// The inbox then runs a relay for local messages, even without [`relay`](crate::InboxBuilder::relay).
     ///
@@ -102,7 +104,7 @@ impl SourceConfig {
     /// ```
     /// # use inbox_runtime::SourceConfig;
     /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
-    /// // `tx.publish("receipts", ..).local()` reaches the handlers with `from = "receipts"`.
+    /// // `tx.publish("receipts", ..).local()` reaches the handlers with `consumer = "receipts"`.
     /// let builder = builder.source("receipts", SourceConfig::local());
     /// # }
     /// ```
@@ -388,6 +390,12 @@ impl SourceConfig {
     pub const fn max_hold(mut self, time: Duration) -> Self {
         self.format.max_hold = Some(time);
         self
+    }
+
+    /// Returns `true` if a handler takes messages from this source, which has this `name`.
+    pub(crate) fn reaches(&self, name: &str, spec: &HandlerSpec) -> bool {
+        (spec.from.is_empty() || spec.from.contains(&name))
+            && (!self.is_local || spec.consumer == name)
     }
 
     /// Returns the places to search for an id.

@@ -43,7 +43,8 @@ impl<Db: InboxDatabase> Placement<Db> {
         let key = job
             .route
             .ordering_key(job.received.envelope(), Some(&id), &subscriber);
-        if let (Some(by), None) = (handler.spec.order_by, &key) {
+        // A local message without a key runs unordered, as it does when the relay stores it.
+        if let (Some(by), None, false) = (handler.spec.order_by, &key, job.route.is_local) {
             return Err(job.route.missing_key(job.received.envelope(), by));
         }
         let not_before = handler.spec.not_before.map_or(Ok(None), |placement| {

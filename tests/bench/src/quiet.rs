@@ -36,7 +36,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         .consumers(2)
         .configure(|inbox| {
             inbox
-                .source("forwarded", SourceConfig::local())
+                .source("bench", SourceConfig::local())
                 .register(charge_forwarded::handler())
         });
     Part {
@@ -129,11 +129,11 @@ async fn forward(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
 ) -> std::result::Result<(), HandlerError> {
-    tx.publish("forwarded", &order).local().await?;
+    tx.publish("bench", &order).local().await?;
     Ok(())
 }
 
-#[inbox_handler(consumer = "bench", from = "forwarded", mode = "stored")]
+#[inbox_handler(consumer = "bench", from = "bench", mode = "stored")]
 async fn charge_forwarded(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,

@@ -288,7 +288,17 @@ pub(super) enum Waiting {
         id: i64,
     },
     /// Dead-letter waiting messages. Later messages with their ordering keys run without them
-    DeadLetter(Ids),
+    DeadLetter {
+        /// The ids in the first column of `list`
+        #[arg(value_name = "ID", required_unless_present = "consumer", conflicts_with_all = ["consumer", "message_type"])]
+        ids: Vec<i64>,
+        /// Select all waiting messages of this consumer
+        #[arg(long)]
+        consumer: Option<String>,
+        /// Only messages of this type; '' selects those without one
+        #[arg(long = "type", value_name = "TYPE", requires = "consumer")]
+        message_type: Option<String>,
+    },
     /// Run waiting messages now. `--all` leaves out those that are scheduled with `not_before`
     Retry {
         #[command(flatten)]
@@ -389,14 +399,6 @@ pub(super) enum Outbox {
     },
     /// Let relays start with another broker name, after the outbox's broker has moved
     AcceptBroker { name: String },
-    /// Stop delivering a local destination, or one of its types, to a retired handler
-    Unsubscribe {
-        destination: String,
-        consumer: String,
-        /// Only this type, whose waiting messages become dead letters; '*' names a handler that takes every type
-        #[arg(long = "type", value_name = "TYPE")]
-        message_type: Option<String>,
-    },
     /// Shorten the recorded retention of sent messages to the longest one among the running relays
     ResetRetention,
     /// Reduce the outbox's recorded standbys to those that the running relays require

@@ -294,9 +294,17 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 true => Action::RetryAllNow(filter.build(now)),
                 false => Action::rows(RowAction::RetryNow(filter.build(now).into()), target.ids),
             },
-            CliCommand::Waiting(Waiting::DeadLetter(Ids { ids })) => {
-                Action::rows(RowAction::DeadLetter, ids)
-            }
+            CliCommand::Waiting(Waiting::DeadLetter {
+                ids,
+                consumer,
+                message_type,
+            }) => match consumer {
+                Some(consumer) => Action::DeadLetterAll {
+                    consumer,
+                    message_type,
+                },
+                None => Action::rows(RowAction::DeadLetter, ids),
+            },
             CliCommand::Waiting(Waiting::Reassign {
                 consumer,
                 source,
@@ -370,15 +378,6 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             }
             CliCommand::Outbox(Outbox::ResetDurability) => Action::ResetOutboxDurability,
             CliCommand::Outbox(Outbox::AcceptBroker { name }) => Action::AcceptBroker(name),
-            CliCommand::Outbox(Outbox::Unsubscribe {
-                destination,
-                consumer,
-                message_type,
-            }) => Action::Unsubscribe {
-                destination,
-                consumer,
-                message_type,
-            },
             CliCommand::Outbox(Outbox::ResetRetention) => Action::ResetOutboxRetention,
             CliCommand::Partitions(Partitions::Start { consumer }) => {
                 Action::StartPartitioning(consumer)

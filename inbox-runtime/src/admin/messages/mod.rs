@@ -140,7 +140,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
     /// let operator = admin.as_operator("ada");
-    /// for entry in operator.messages().waiting(&Filter::new().consumer("retired")).await? {
+    /// for entry in operator.messages().waiting(&Filter::new().ordering_key("acc-1")).await? {
     ///     operator.messages().dead_letter(entry.id).await?;
     /// }
     /// # Ok(()) }
@@ -167,6 +167,84 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
         let action = format!("dead-letter {subject}");
         self.admin
             .audited(action, work, |()| "dead-lettered".to_owned())
+            .await
+    }
+
+    /// Counts the messages that [`dead_letter_all`](Self::dead_letter_all) would change.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the query fails.
+    pub async fn count_waiting(
+        &self,
+        consumer: &str,
+        message_type: Option<&str>,
+    ) -> Result<u64, AdminError> {
+        let counting = self
+            .admin
+            .read_messages(|rows, _| Box::pin(rows.count_waiting(consumer, message_type)));
+        Ok(counting.await?.0)
+    }
+
+    /// [Dead-letters](Self::dead_letter) a consumer's waiting messages, or those of one type, and returns their number.
+    ///
+    /// Use this after you have retired a handler. An empty `message_type` selects the messages without a type. Messages
+    /// that are running, or that arrive during the call, are not included. `progress` is called after each batch.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a statement fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the messages that were already dead-lettered stay so. Call it again for the rest.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// admin.as_operator("ada").messages().dead_letter_all("mail", Some("Refunded"), |_| {}).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn dead_letter_all(
+        &self,
+        consumer: &str,
+        message_type: Option<&str>,
+        mut progress: impl FnMut(Progress) + Send,
+    ) -> Result<u64, AdminError>
+    where
+        R: CanChange,
+    {
+        let work = async {
+            let counting = self
+                .admin
+                .read_messages(|rows, _| Box::pin(rows.count_waiting(consumer, message_type)));
+            let ((total, newest), mut next, mut done) = (counting.await?, Some(0), 0);
+            while let Some(after) = next {
+                let writing = self.admin.write("a waiting message", move |session, _| {
+                    Box::pin(async move {
+                        session
+                            .messages()
+                            .cancel_batch(consumer, message_type, after + 1..=newest)
+                            .await
+                    })
+                });
+                let (changed, last) = writing.await?;
+                (next, done) = (last, done + changed);
+                progress(Progress { done, total });
+                tokio::time::sleep(BATCH_PAUSE).await;
+            }
+            Ok(done)
+        };
+        let of_type = message_type.map(|name| format!(" with the type {name:?}"));
+        let action = format!(
+            "dead-letter the waiting messages of `{consumer}`{}",
+            of_type.unwrap_or_default()
+        );
+        self.admin
+            .audited(action, work, |count| format!("{count} dead-lettered"))
             .await
     }
 

@@ -1,11 +1,11 @@
-//! Checks that nothing tries to read a local message by its own rules. The relay stores it, and may be in another role.
+//! Checks that only its own consumer reads a local source, and not by its own rules. The relay stores the messages, and
+//! may be in another role.
 
 use inbox_core::Place;
 use inbox_core::outbox::CREATED_AT;
 
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
-use crate::process::listens_to;
 use crate::settings::SourceConfig;
 use crate::wording::place;
 
@@ -17,7 +17,19 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
                  {remedy}"
             ));
         }
-        for spec in config.specs().filter(|spec| listens_to(spec, name)) {
+        for spec in config
+            .specs()
+            .filter(|spec| spec.consumer != name && spec.from.contains(&name))
+        {
+            problems.push(format!(
+                "{}: it has `from = {name:?}`, but a local source belongs to the consumer of the same name, because \
+                 the destination of a local message is its one consumer. For the consumer `{consumer}`, name the \
+                 source, `from` and the destination {consumer:?}. To reach two consumers, publish one message to each",
+                place(&spec),
+                consumer = spec.consumer,
+            ));
+        }
+        for spec in config.specs().filter(|spec| source.reaches(name, spec)) {
             let is_other_order = spec.order_by.is_some_and(|by| *by != Place::KeyProperty);
             let is_other_time = spec.created_at.is_some_and(|from| !is_outbox_time(from));
             for (applies, option, remedy) in [
@@ -75,7 +87,7 @@ fn source_methods(source: &SourceConfig) -> impl Iterator<Item = (&'static str, 
         (
             source.ignores_unknown_types,
             "ignore_unknown_types",
-            "name the types in the builder's `.ignore(..)`",
+            "publish only the types that its consumer takes",
         ),
         (
             source.has_varying_retries(),

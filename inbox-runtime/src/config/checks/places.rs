@@ -10,7 +10,6 @@ use indexmap::IndexMap;
 
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
-use crate::process::listens_to;
 use crate::settings::SourceConfig;
 use crate::wording::{list, place};
 
@@ -44,7 +43,7 @@ pub(super) fn handler_problems<Db: InboxDatabase>(
     let mut sources_of = IndexMap::<_, BTreeSet<_>>::new();
     for (name, source) in config
         .all_sources()
-        .filter(|(name, _)| listens_to(spec, name))
+        .filter(|(name, source)| source.reaches(name, spec))
     {
         for (purpose, option) in [
             (Purpose::Id, spec.id),

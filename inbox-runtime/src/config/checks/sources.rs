@@ -9,7 +9,6 @@ use indexmap::IndexMap;
 use super::places;
 use crate::config::values::{Config, identifies_for};
 use crate::db::InboxDatabase;
-use crate::process::listens_to;
 use crate::settings::{SourceConfig, scope_call};
 use crate::wording::list;
 
@@ -25,7 +24,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
         if let Some(broker) = &source.broker {
             found.extend(broker.problems());
             found.extend(unknown_types_problem(source, &broker.capabilities()));
-            problems.extend(listener_problem(config, name));
+            problems.extend(listener_problem(config, name, source));
         }
         for problem in found {
             problems.push(format!("source `{name}`: {problem}"));
@@ -108,8 +107,12 @@ fn scope_problem(scope: Option<&str>) -> Option<String> {
 }
 
 /// Every source needs a handler.
-fn listener_problem<Db: InboxDatabase>(config: &Config<Db>, name: &str) -> Option<String> {
-    let has_listener = config.specs().any(|spec| listens_to(&spec, name));
+fn listener_problem<Db: InboxDatabase>(
+    config: &Config<Db>,
+    name: &str,
+    source: &SourceConfig,
+) -> Option<String> {
+    let has_listener = config.specs().any(|spec| source.reaches(name, &spec));
     (!has_listener && !config.handlers.is_empty()).then(|| {
         format!(
             "no handler listens to the source `{name}`, so all of its messages would be dead-lettered; register a \

@@ -2,7 +2,6 @@
 
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
-use crate::process::listens_to;
 use crate::wording::{list, place};
 
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
@@ -14,7 +13,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
         let handler = place(&candidate.spec);
         let sources = config
             .all_sources()
-            .filter(|(name, _)| listens_to(&candidate.spec, name));
+            .filter(|(name, source)| source.reaches(name, &candidate.spec));
         let (with, without): (Vec<_>, Vec<_>) =
             sources.partition(|(_, source)| config.tenant_of(source).is_some());
         if config.tenant.is_none() && with.is_empty() {

@@ -1,20 +1,25 @@
-//! Turns a waiting message into a dead letter at an operator's request.
+//! Turns waiting messages into dead letters at an operator's request.
 //!
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
+use std::ops::RangeInclusive;
+
+use super::batch::{MAX_ROWS, until_time_is_up};
 use super::waiting::WaitingDetails;
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::stored::kind::RowKind;
-use crate::db::tables::stored::lease::released;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::content::Received;
 use crate::db::values::dead_letter::{DeadLetter, DeadLetterReason, ExistingEntry};
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::IS_WAITING;
-use crate::db::values::status::MessageStatus::{Dead, Processing};
+use crate::db::values::status::MessageStatus::Dead;
 use crate::db::values::unidentified::Unidentified;
+
+/// The condition for the rows of the consumer `$1` and, unless it is NULL, of the type `$2`.
+const OF_TYPE: &str = "consumer_name = $1 AND ($2 IS NULL OR COALESCE(message_type, '') = $2)";
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
@@ -26,16 +31,59 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .await
     }
 
-    /// Like [`cancel`](Self::cancel), for any reason, and for an unfinished row that the transaction has locked. It
-    /// ends the row's lease, if there is one.
+    /// Counts a consumer's waiting messages, or those of one type. Also returns their highest id.
+    pub(crate) async fn count_waiting(
+        &mut self,
+        consumer: &str,
+        message_type: Option<&str>,
+    ) -> sqlx::Result<(u64, i64)> {
+        let select = format!(
+            "SELECT count(*), max(id) FROM {} WHERE {IS_WAITING} AND {OF_TYPE}",
+            self.table
+        );
+        let select = Query::<Db>::new(select).id(consumer).text(message_type);
+        let row = select.uncached().one(self.conn).await?;
+        Ok((row.integer(0)?, row.optional_integer(1)?.unwrap_or(0)))
+    }
+
+    /// Dead-letters a batch of those messages, from a range of ids. Returns their number, and the last id.
+    pub(crate) async fn cancel_batch(
+        &mut self,
+        consumer: &str,
+        message_type: Option<&str>,
+        ids: RangeInclusive<i64>,
+    ) -> sqlx::Result<(u64, Option<i64>)> {
+        self.lock_order(consumer).await?;
+        let select = Query::<Db>::new(format!(
+            "SELECT id FROM {} WHERE {IS_WAITING} AND {OF_TYPE} AND id BETWEEN {} AND {} ORDER BY id LIMIT {MAX_ROWS} {}",
+            self.table,
+            ids.start(),
+            ids.end(),
+            Db::FOR_UPDATE,
+        ));
+        let rows = select
+            .id(consumer)
+            .text(message_type)
+            .uncached()
+            .all(self.conn)
+            .await?;
+        let (mut count, mut last) = (0, None);
+        for row in until_time_is_up(&rows) {
+            let id = row.integer(0)?;
+            self.dead_letter_locked(id, DeadLetterReason::Canceled, CANCELED)
+                .await?;
+            (count, last) = (count + 1, Some(id));
+        }
+        Ok((count, last))
+    }
+
+    /// Like [`cancel`](Self::cancel), for any reason, and for a waiting row that the transaction has locked.
     pub(super) async fn dead_letter_locked(
         &mut self,
         id: i64,
         reason: DeadLetterReason,
         why: &str,
     ) -> sqlx::Result<()> {
-        self.update(&released(), &format!("id = {id} AND status = {Processing}"))
-            .await?;
         match self.read_waiting(id).await? {
             Some(message) if self.dead_letter(&message, reason, why).await? => Ok(()),
             _ => Err(sqlx::Error::RowNotFound),

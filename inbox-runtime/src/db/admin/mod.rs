@@ -15,5 +15,4 @@ pub(super) mod reassign;
 pub(super) mod rerun;
 mod rerun_letters;
 pub(super) mod scan;
-mod unsubscribed;
 pub(super) mod waiting;

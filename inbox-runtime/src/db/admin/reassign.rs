@@ -170,9 +170,8 @@ impl fmt::Display for ReassignReport {
         write!(
             f,
             "; {} left, because a message that has begun a step, may have been processed or would get another id \
-             could take effect twice; to finish them, start a version that still has their handler (not for a renamed \
-             consumer of a local source, where both names would then run every new message), or else check their \
-             effects and run `inbox waiting dead-letter{}`",
+             could take effect twice; to finish them, start a version that still has their handler, or else check \
+             their effects and run `inbox waiting dead-letter{}`",
             self.left.len(),
             String::from_iter(ids),
         )

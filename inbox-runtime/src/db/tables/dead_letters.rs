@@ -94,7 +94,6 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .id(cause::id(letter).as_str())
             .text(letter.rerun)
             .id(letter.content.caused_by)
-            .integer(i32::from(letter.is_local))
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;

@@ -1,4 +1,4 @@
-//! The outbox's record, which its relays write: its broker, its local subscriptions, its retention and its standbys.
+//! The outbox's record, which its relays write: its broker, its retention and its standbys.
 
 use std::time::Duration;
 
@@ -6,7 +6,6 @@ use super::standbys::{RecordedStandbys, Standbys};
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Query, all_rows, run};
 use crate::db::driver::table_names::TableNames;
-use crate::db::values::local::Destinations;
 use crate::db::values::owner::Owner;
 
 /// The only row of the relay table. It is empty until the first relay starts.
@@ -14,7 +13,6 @@ use crate::db::values::owner::Owner;
 pub(crate) struct RelayRow {
     /// The accepted names of the broker.
     pub(crate) brokers: Vec<String>,
-    pub(crate) destinations: Destinations,
     /// How long sent messages are kept.
     pub(crate) retention: Option<Duration>,
     /// The standbys that any relay has required since the last reset.
@@ -35,18 +33,15 @@ impl<'c, Db: Dialect> RelayRows<'c, Db> {
 
     pub(crate) async fn get(&mut self) -> sqlx::Result<RelayRow> {
         let select = Query::<Db>::new(format!(
-            "SELECT brokers, destinations, sent_retention_secs, standbys FROM {} WHERE id = 1",
+            "SELECT brokers, sent_retention_secs, standbys FROM {} WHERE id = 1",
             self.tables.relay
         ));
         let Some(row) = select.uncached().optional(self.conn).await? else {
             return Ok(RelayRow::default());
         };
         let brokers = row.optional_text("brokers")?;
-        let destinations = row.optional_text("destinations")?;
         Ok(RelayRow {
             brokers: serde_json::from_str(brokers.as_deref().unwrap_or("[]"))
-                .map_err(|error| sqlx::Error::Decode(error.into()))?,
-            destinations: serde_json::from_str(destinations.as_deref().unwrap_or("{}"))
                 .map_err(|error| sqlx::Error::Decode(error.into()))?,
             retention: row.optional_seconds("sent_retention_secs")?,
             standbys: Standbys::read(&row, "standbys")?.unwrap_or_default(),
@@ -68,16 +63,13 @@ impl<'c, Db: Dialect> RelayRows<'c, Db> {
         let mut row = self.get().await?;
         let result = change(&mut row);
         let brokers = serde_json::Value::from(row.brokers).to_string();
-        let destinations =
-            (!row.destinations.is_empty()).then(|| serde_json::json!(row.destinations).to_string());
         let standbys = (row.standbys != Standbys::default()).then(|| row.standbys.to_json());
         Query::<Db>::new(format!(
-            "UPDATE {table} SET brokers = $1, sent_retention_secs = $2, standbys = $3, destinations = $4 WHERE id = 1"
+            "UPDATE {table} SET brokers = $1, sent_retention_secs = $2, standbys = $3 WHERE id = 1"
         ))
         .text(&*brokers)
         .seconds(row.retention)
         .text(standbys.as_deref())
-        .text(destinations.as_deref())
         .uncached()
         .execute(self.conn)
         .await?;

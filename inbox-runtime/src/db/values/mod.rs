@@ -5,7 +5,6 @@ pub(super) mod content;
 pub(super) mod dead_letter;
 pub(super) mod failure_text;
 pub(super) mod letter_status;
-pub(super) mod local;
 pub(super) mod obstacle;
 pub(super) mod owner;
 pub(super) mod periods;

@@ -26,7 +26,7 @@ use crate::process::transform::TransformError;
 
 const STORING: &str = "storing the dead letter";
 
-pub(crate) const BLOCKED: &str = "a message with the same id and another type or a different payload was \
+const BLOCKED: &str = "a message with the same id and another type or a different payload was \
     dead-lettered. If the id is not unique, correct its place and replay these dead letters. If copies of one message \
     differ, set `SourceConfig::retries_vary` and discard this one. If this is a correction, discard the first and force \
     a replay of this one";
@@ -145,7 +145,6 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
     let mut letter = letter_of(message, id, reason, text);
     letter.tenant = tenant;
     letter.recipients = letter.consumer.is_none().then_some(&recipients);
-    letter.is_local = letter.consumer.is_none() && message.is_local;
     let (Some(consumer), Some(message_id)) = (letter.consumer, id) else {
         return store(conn, message, &letter).await;
     };
@@ -194,7 +193,7 @@ pub(crate) async fn finish_copy<Db: InboxDatabase>(
             conn.commit(session).await.and(Ok(Finished::Duplicate))
         }
         (true, true) => {
-            let text = FailureText::new(BLOCKED);
+            let text = explain_taken_id(message, BLOCKED);
             let letter = letter_of(
                 message,
                 Some(key.message_id),
@@ -330,7 +329,7 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     member: &Member<'_>,
     mut session: Session<Db>,
 ) -> Outcome {
-    let (text, message) = (FailureText::new(BLOCKED), &member.message);
+    let (text, message) = (explain_taken_id(&member.message, BLOCKED), &member.message);
     let letter = letter(member, DeadLetterReason::Blocked, &text);
     if drop_if_discarded(&mut session, message, &letter).await? {
         return commit_without_claim(conn, session, member.key(handler))
@@ -379,11 +378,7 @@ pub(super) async fn collision<Db: InboxDatabase>(
     message: &Message<'_>,
     id: StoredId<'_>,
 ) -> Outcome {
-    let text = FailureText::new(if message.is_local {
-        LOCAL_COLLISION
-    } else {
-        COLLISION
-    });
+    let text = explain_taken_id(message, COLLISION);
     let letter = letter_of(message, Some(id), DeadLetterReason::Collision, &text);
     store(conn, message, &letter).await
 }
@@ -401,6 +396,14 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
     ));
     let letter = letter(member, DeadLetterReason::HandlerCommitted, &text);
     store(conn, &member.message, &letter).await
+}
+
+fn explain_taken_id(message: &Message<'_>, unless_local: &str) -> FailureText {
+    FailureText::new(if message.is_local {
+        LOCAL_COLLISION
+    } else {
+        unless_local
+    })
 }
 
 fn letter_of<'a>(

@@ -14,7 +14,7 @@ mod reclaim;
 use futures_util::FutureExt as _;
 
 pub(crate) use self::dead_letter::{
-    BLOCKED, Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late, finish_copy,
+    Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late, finish_copy,
     log_dead_letter,
 };
 pub(crate) use self::park::{park, park_unidentified, route_row};

@@ -13,8 +13,12 @@ use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::memory::MemoryBroker;
 use crate::config::builder::InboxBuilder;
-use crate::db::{DueFilter, InboxDatabase, OutboxPosition, PublishOutcome, Session};
+use crate::db::{
+    DueFilter, InboxDatabase, OutboxMessage, OutboxPosition, PublishOutcome, Round, Session,
+};
 use crate::observe::Monitor;
+use crate::outbox::local;
+use crate::routing::Route;
 
 /// An inbox for tests, with an in-memory broker and a simulated clock.
 ///
@@ -47,7 +51,7 @@ use crate::observe::Monitor;
 ///
 /// # #[inbox_handler(consumer = "billing")]
 /// # async fn charge(_cents: i64, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Result<()> { Ok(()) }
-/// # async fn run(pool: sqlx::PgPool) {
+/// # async fn run_sent(pool: sqlx::PgPool) {
 /// let inbox = TestInbox::start(&pool, |builder| builder.register(charge::handler())).await;
 /// assert_eq!(inbox.deliver(message("order-1", &4200)).await, TestOutcome::Processed);
 /// assert_eq!(inbox.deliver(message("order-1", &4200)).await, TestOutcome::Duplicate);
@@ -150,6 +154,67 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
                 .broker
                 .publish(&route.source, process.read(route, message));
         }
+        self.run_sent(sent).await
+    }
+
+    /// Delivers the [local messages](crate::guide::local_messages) that are due in the outbox, as a relay would, and runs
+    /// their handlers. Returns their outcomes, in the order in which they were published.
+    ///
+    /// The local messages that those handlers publish wait for the next call.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a destination is not a consumer of this inbox with a local source, or if none of its handlers takes the
+    /// message's type. In production, such a message would wait.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::testing::{TestInbox, TestOutcome, message};
+    /// # async fn example<Db: inbox_runtime::InboxDatabase>(inbox: TestInbox<'_, Db>) {
+    /// inbox.deliver(message("booking-1", &4200)).await;
+    /// assert_eq!(inbox.deliver_local().await, [TestOutcome::Processed]);
+    /// # }
+    /// ```
+    pub async fn deliver_local(&self) -> Vec<TestOutcome> {
+        let (process, mut sent) = (&self.process, Vec::new());
+        loop {
+            let mut session = self.begin().await;
+            let taken = self.take(&mut session, false).await;
+            or_panic(session.roll_back().await);
+            // The test's pool may have only one connection.
+            session.release().await;
+            let Some((round, messages)) = taken else {
+                break;
+            };
+            for message in &messages {
+                let envelope = envelope_of(message);
+                let route = process.local_route(&message.destination, &envelope);
+                sent.push((process.outcomes(route, &envelope).await, route, envelope));
+            }
+            let mut session = self.begin().await;
+            let (outcomes, _) =
+                or_panic(local::deliver(&process.cx, &mut session, &messages).await);
+            for (_, outcome) in &outcomes {
+                assert_eq!(
+                    *outcome,
+                    PublishOutcome::Sent,
+                    "a local message was not stored"
+                );
+            }
+            or_panic(session.outbox().record(&round, &outcomes).await);
+            or_panic(session.commit().await);
+            session.release().await;
+        }
+        self.run_sent(sent).await
+    }
+
+    /// Runs the handlers, and returns the outcome of each message. Each comes with its outcomes from before it was sent.
+    async fn run_sent(
+        &self,
+        sent: Vec<(Vec<TestOutcome>, &Route<Db>, Envelope)>,
+    ) -> Vec<TestOutcome> {
+        let process = &self.process;
         process.work().await;
         process.note_unused_loan();
         let mut outcomes = Vec::new();
@@ -223,6 +288,9 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
 
     /// Returns the outbox messages that a relay would have sent since the last call, and marks them as sent.
     ///
+    /// That includes local messages, which then do not run. To run them, call [`deliver_local`](Self::deliver_local)
+    /// first.
+    ///
     /// # Examples
     ///
     /// ```
@@ -234,41 +302,46 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     /// # }
     /// ```
     pub async fn published(&self) -> Vec<Published> {
-        let (cx, mut published) = (&self.process.cx, Vec::new());
-        let mut session =
-            or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.session_config)).await);
-        or_panic(session.begin(&cx.begin).await);
-        let from = OutboxPosition::default();
-        while let (round, mut messages) = or_panic(
-            session
-                .outbox()
-                .take(from, Some(&DueFilter::default()), None)
-                .await,
-        ) && !messages.is_empty()
-        {
-            let loaded = messages
-                .iter()
-                .take_while(|message| message.is_loaded)
-                .count();
-            messages.truncate(loaded);
-            let outcomes = Vec::from_iter(
-                messages
-                    .iter()
-                    .map(|message| (message.row, PublishOutcome::Sent)),
-            );
+        let (mut session, mut published) = (self.begin().await, Vec::new());
+        while let Some((round, messages)) = self.take(&mut session, true).await {
+            let outcomes = Vec::from_iter(messages.iter().map(|it| (it.row, PublishOutcome::Sent)));
             or_panic(session.outbox().record(&round, &outcomes).await);
-            for mut message in messages {
-                message.find_tenant(cx.session_config.tenant_header());
-                published.push(Published {
-                    destination: message.destination,
-                    is_local: message.is_local,
-                    envelope: or_panic(message.envelope.map_err(sqlx::Error::Protocol)),
-                });
-            }
+            published.extend(messages.into_iter().map(|message| Published {
+                envelope: envelope_of(&message),
+                destination: message.destination,
+                is_local: message.is_local,
+            }));
         }
         or_panic(session.commit().await);
         session.release().await;
         published
+    }
+
+    async fn begin(&self) -> Session<Db> {
+        let cx = &self.process.cx;
+        let mut session =
+            or_panic(Session::open(&self.setup.pool, Arc::clone(&cx.session_config)).await);
+        or_panic(session.begin(&cx.begin).await);
+        session
+    }
+
+    /// Reads the next messages in the outbox, if there are any. Without a publisher, those are only the local ones.
+    async fn take(
+        &self,
+        session: &mut Session<Db>,
+        has_publisher: bool,
+    ) -> Option<(Round, Vec<OutboxMessage>)> {
+        let (mut rows, due) = (
+            session.outbox().for_relay(has_publisher),
+            DueFilter::default(),
+        );
+        let (round, mut messages) =
+            or_panic(rows.take(OutboxPosition::default(), Some(&due), None).await);
+        messages.truncate(messages.iter().take_while(|it| it.is_loaded).count());
+        for message in &mut messages {
+            message.find_tenant(self.process.cx.session_config.tenant_header());
+        }
+        (!messages.is_empty()).then_some((round, messages))
     }
 
     /// Returns a handle to this inbox's counters and health.
@@ -284,6 +357,10 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
     pub fn tables(&self) -> Tables {
         self.setup.tables.get().cloned().unwrap_or_default()
     }
+}
+
+fn envelope_of(message: &OutboxMessage) -> Envelope {
+    or_panic(message.envelope.clone().map_err(sqlx::Error::Protocol))
 }
 
 impl<Db: InboxDatabase> fmt::Debug for TestInbox<'_, Db> {

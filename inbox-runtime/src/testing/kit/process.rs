@@ -182,6 +182,10 @@ impl<Db: InboxDatabase> Process<Db> {
             };
             fitting.extend(fits.then_some(route));
         }
+        // A local source has its own method, so a plain delivery is meant for another.
+        if fitting.iter().any(|route| !route.is_local) {
+            fitting.retain(|route| !route.is_local);
+        }
         match (&*fitting, all.first()) {
             ([route], _) => route,
             ([], Some(route)) if source.is_none() => route,
@@ -191,6 +195,27 @@ impl<Db: InboxDatabase> Process<Db> {
                 list(all.iter().map(|route| route.source.as_str()))
             ),
         }
+    }
+
+    /// Returns the route of a local message. Panics if it would wait, because no handler takes it.
+    pub(super) fn local_route(&self, destination: &str, message: &Envelope) -> &Route<Db> {
+        let local = || self.routes.iter().filter(|route| route.is_local);
+        let Some(route) = local().find(|route| route.source == destination) else {
+            let names = Vec::from_iter(local().map(|route| &route.source));
+            panic!(
+                "a local message was published to `{destination}`, but this inbox has no such consumer with a local \
+                 source; those are {names:?}\nhelp: publish to the name of a consumer, and add \
+                 `.source(name, SourceConfig::local())`"
+            );
+        };
+        let type_name = message.type_name();
+        assert!(
+            route.subscribers_of(type_name.as_deref()).next().is_some(),
+            "no handler of `{destination}` takes the local message with the type {:?}\nhelp: publish it with \
+             `.message_type(..)`, and add that type to the `on` of a handler",
+            type_name.unwrap_or_default()
+        );
+        route
     }
 
     async fn may_handle(&self, route: &Route<Db>, message: &Envelope) -> bool {

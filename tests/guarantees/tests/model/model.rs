@@ -210,7 +210,7 @@ pub(crate) struct Service {
 #[derive(Clone)]
 pub(crate) struct Model {
     pub(crate) services: [Service; 2],
-    /// The version of the mailer that runs. The new one has run before, and was rolled back.
+    /// The version of the mailer that runs.
     pub(crate) mailer: Version,
 }
 

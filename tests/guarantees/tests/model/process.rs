@@ -14,7 +14,7 @@ use inbox_runtime::{Envelope, HandlerError, InboxBuilder, Tx};
 use tokio::sync::{Notify, oneshot};
 
 use crate::operation::Behavior;
-use crate::version::{MAILER, NOTICES, notice_type};
+use crate::version::{MAILER, notice_type};
 
 const DELAY: Duration = Duration::from_hours(1);
 
@@ -174,7 +174,7 @@ async fn record<Db: TestDatabase>(
 ) -> Result<(), HandlerError> {
     book(tx, consumer, &format!("{number} ran {function}")).await?;
     tx.publish(destination(consumer, number), function).await?;
-    let notice = tx.publish(NOTICES, &(consumer, number)).local();
+    let notice = tx.publish(MAILER, &(consumer, number)).local();
     notice.message_type(notice_type(number)).await?;
     Ok(())
 }

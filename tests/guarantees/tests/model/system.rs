@@ -24,7 +24,7 @@ use sqlx::{Database as _, Pool, Postgres, Sqlite};
 use crate::model::{LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
 use crate::operation::{Behavior, Operation, Setup, Step};
 use crate::process::{Process, Script, Scripted, destination, transform};
-use crate::version::{MAILER, NOTICES, PAYMENTS, REFUNDS, Version};
+use crate::version::{MAILER, PAYMENTS, REFUNDS, Version};
 
 const HOUR: u64 = 60 * 60;
 const DAY: u64 = 24 * HOUR;
@@ -93,7 +93,6 @@ impl<Db: TestDatabase> System<Db> {
             mailer: None,
             _relay: Process::start(relay, Arc::default()).await,
         };
-        system.replace_mailer(Version::New).await;
         system.replace_mailer(model.mailer).await;
         for (number, service) in model.services.iter().enumerate() {
             // Later processes have the shorter, real retention, which must not replace the recorded one.
@@ -334,7 +333,7 @@ impl<Db: TestDatabase> System<Db> {
             ));
         }
         assert_eq!(
-            self.broker.queue_state(NOTICES).ready,
+            self.broker.queue_state(MAILER).ready,
             0,
             "local messages at the broker"
         );
@@ -504,7 +503,7 @@ impl<Db: TestDatabase> System<Db> {
         // Its claims outlast the model's days, so that a repeated id is always a duplicate.
         let retention = Retention::from(Duration::from_secs(60 * DAY));
         let mailer = Inbox::builder(separate(&self.pool))
-            .source(NOTICES, SourceConfig::local())
+            .source(MAILER, SourceConfig::local())
             .register(Scripted::<Db>::new(spec, &Arc::default(), false))
             .concurrency(1)
             .retention(retention.purge(None))

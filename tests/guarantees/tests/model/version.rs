@@ -5,7 +5,6 @@ pub(crate) const REFUNDS: &str = "refunds";
 
 /// The consumer of the local messages, and their destination.
 pub(crate) const MAILER: &str = "mailer";
-pub(crate) const NOTICES: &str = "notices";
 
 /// Returns the type of the local messages that a message causes.
 pub(crate) fn notice_type(message: usize) -> &'static str {

@@ -313,16 +313,13 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn rewriting_a_record_keeps_its_unknown_fields() {
         let sandbox = Db::fresh(4).await;
-        let subscription = json!({ "types": { "*": { "priority": 7 } }, "region": "eu" });
-        let destinations =
-            json!({ "booked": { "billing": subscription, "neighbor": subscription } });
         let standbys = json!({ "count": 0, "names": [], "zone": "b" });
         let records = format!(
-            "INSERT INTO inbox_relay (id, destinations, standbys) VALUES (1, '{destinations}', '{standbys}');
+            "INSERT INTO inbox_relay (id, standbys) VALUES (1, '{standbys}');
              INSERT INTO inbox_consumers (consumer_name, id_rules, standbys) VALUES ('billing', '[]', '{standbys}')"
         );
         sandbox.run(&records).await;
-        let inbox = Inbox::builder(sandbox.lazy_pool(10)).source("booked", SourceConfig::local());
+        let inbox = Inbox::builder(sandbox.lazy_pool(10)).source("billing", SourceConfig::local());
         inbox
             .relay(sandbox.broker.clone())
             .register(stored::handler())
@@ -333,13 +330,6 @@ on_each_database_tiered!(
         let read = async |select| sandbox.texts(select).await[0].parse::<Value>().unwrap();
         assert_eq!(read("SELECT standbys FROM inbox_relay").await, standbys);
         assert_eq!(read("SELECT standbys FROM inbox_consumers").await, standbys);
-        let destinations = read("SELECT destinations FROM inbox_relay").await;
-        for (consumer, is_ordered) in [("billing", true), ("neighbor", false)] {
-            let recorded = &destinations["booked"][consumer];
-            assert_eq!(recorded["region"], "eu");
-            assert_eq!(recorded["types"]["*"]["priority"], 7);
-            assert_eq!(recorded["types"]["*"]["is_ordered"], is_ordered);
-        }
     }
 
     #[tokio::test(flavor = "multi_thread")]

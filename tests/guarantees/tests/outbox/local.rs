@@ -1,20 +1,22 @@
-//! Local destinations deliver from the outbox to the service's own handlers.
+//! A local message goes from the outbox to the one consumer that it names. The model generates deploys of those.
 
 use std::time::Duration;
 
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database,
-    on_each_database_tiered, order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, bill, eventually,
+    on_each_database, on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{AdminError, Filter, Reassignment, RecordKind};
-use inbox_runtime::extract::{Attempt, Tenant};
+use inbox_runtime::extract::Tenant;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::outbox::{Publish as _, Publishing};
+use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{
-    HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Steps, Tx,
+    Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Steps, Tx,
     inbox_handler,
 };
+use sqlx::Sqlite;
 
 const SENT: &str = "inbox_outbox WHERE status = 'sent'";
 const UNSENT: &str = "inbox_outbox WHERE status <> 'sent'";
@@ -25,7 +27,7 @@ fn process<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
 }
 
 fn local<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<Db> {
-    process(sandbox).source("booked", SourceConfig::local())
+    process(sandbox).source("books", SourceConfig::local())
 }
 
 /// Publishes a paid order, which has the same key as all others.
@@ -42,7 +44,7 @@ async fn publish_with<Db: TestDatabase>(
 }
 
 async fn publish<Db: TestDatabase>(sandbox: &Sandbox<Db>, id: &str, message_type: &str) {
-    publish_with(sandbox, "booked", id, |it| {
+    publish_with(sandbox, "books", id, |it| {
         it.local().message_type(message_type)
     })
     .await;
@@ -57,6 +59,13 @@ async fn until_finished<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
     sandbox.until_count(0, UNFINISHED).await;
 }
 
+async fn replay_all<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
+    let letters = sandbox.admin().await.dead_letters();
+    let all = Filter::new().all_consumers();
+    letters.replay_all(&all, drop).await.unwrap();
+    until_finished(sandbox).await;
+}
+
 async fn sorted_ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
     let mut ledger = sandbox.ledger().await;
     ledger.sort();
@@ -68,7 +77,7 @@ async fn sorted_ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
 struct IsLocal(bool);
 
 on_each_database!(
-    #[inbox_handler(consumer = "billing", on = "Paid", from = "booked")]
+    #[inbox_handler(consumer = "books", on = "Paid", from = "books")]
     async fn inline(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -81,7 +90,7 @@ on_each_database!(
     #[inbox_handler(
         consumer = "books",
         on = "Paid",
-        from = "booked",
+        from = "books",
         mode = "stored",
         order_by = "key"
     )]
@@ -94,7 +103,7 @@ on_each_database!(
         Ok(())
     }
 
-    #[inbox_handler(consumer = "billing", on = "Refunded")]
+    #[inbox_handler(consumer = "books", on = "Refunded")]
     async fn refund(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
@@ -104,33 +113,12 @@ on_each_database!(
         Ok(())
     }
 
-    #[inbox_handler(consumer = "audit")]
-    async fn audit(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-        Ok(())
-    }
-
-    #[inbox_handler(consumer = "refunds", on = "Refunded")]
-    async fn other_refund(
-        order: OrderPlaced,
-        tx: &mut Tx<Db>,
-        id: MessageId,
-    ) -> Result<(), HandlerError> {
-        bill!(Db, order, id, tx);
-        Ok(())
-    }
-
-    #[inbox_handler(consumer = "mail")]
+    #[inbox_handler(consumer = "books")]
     async fn look_up(
         order: OrderPlaced,
         steps: Steps<Db>,
         id: MessageId,
     ) -> Result<(), HandlerError> {
-        if id.as_str() == "early" {
-            return Err(HandlerError::retry_after(
-                Duration::from_hours(1),
-                "not yet",
-            ));
-        }
         steps
             .run("address", |_| async { Ok::<_, HandlerError>(7) })
             .await?;
@@ -144,45 +132,80 @@ on_each_database!(
         tx: &mut Tx<Db>,
         State(IsLocal(is_local)): State<IsLocal>,
     ) -> Result<(), HandlerError> {
-        let message = tx.publish("booked", &order).message_type("Paid");
+        let message = tx.publish("books", &order).message_type("Paid");
         if is_local { message.local() } else { message }.await?;
         Ok(())
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_running_relay_of_another_role_reaches_every_recorded_consumer() {
-        let sandbox = &Db::fresh(4).await;
+    async fn a_name_waits_in_the_outbox_for_its_first_start_or_a_redirect() {
+        let sandbox = &Db::fresh(6).await;
         let relay = process(sandbox).relay(sandbox.broker.clone()).start().await;
+        let refused = "inbox_outbox WHERE failure LIKE '%no consumer%'";
+        // A consumer of that name which has no local source would never run it.
+        let of_broker = sandbox
+            .builder()
+            .source("books", sandbox.broker.queue("orders"));
+        of_broker.register(inline::handler()).build().await.unwrap();
         publish(sandbox, "m-1", "Paid").await;
-        sandbox
-            .until_count(1, "inbox_outbox WHERE failure LIKE '%no consumer%'")
-            .await;
-        let billing = || local(sandbox).register(inline::handler());
-        billing().build().await.unwrap();
-        sandbox.until_count(0, UNSENT).await;
+        publish_with(sandbox, "boks", "m-2", |it| it.local()).await;
+        sandbox.until_count(1, refused).await;
 
-        let books = || local(sandbox).register(stored::handler());
+        let books = || local(sandbox).register(inline::handler());
         books().build().await.unwrap();
-        publish(sandbox, "m-2", "Paid").await;
-        sandbox.until_count(0, UNSENT).await;
-
+        sandbox
+            .until_count(1, &format!("{refused} AND destination = 'boks'"))
+            .await;
         let outbox = sandbox.admin().await.outbox();
-        assert!(
-            outbox
-                .unsubscribe("booked", "billing", None)
-                .await
-                .unwrap()
-                .is_some()
-        );
-        publish(sandbox, "m-3", "Paid").await;
+        outbox.redirect("boks", "books").await.unwrap();
         sandbox.until_count(0, UNSENT).await;
         relay.stop().await;
 
-        let (billing, books) = (billing().start().await, books().start().await);
+        let running = books().start().await;
         until_finished(sandbox).await;
-        tokio::join!(billing.stop(), books.stop());
-        assert_eq!(sorted_ledger(sandbox).await, ["m-1", "m-2", "m-2", "m-3"]);
-        assert_eq!(sandbox.broker.queue_state("booked").ready, 0);
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
+        assert_eq!(sandbox.broker.queue_state("books").ready, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_type_without_a_handler_waits_even_if_ignored_until_one_command_retires_it() {
+        let sandbox = &Db::fresh(4).await;
+        let old = || {
+            local(sandbox)
+                .register(inline::handler())
+                .ignore(["Refunded"])
+        };
+        let running = old().start().await;
+        for (id, message_type) in [("m-1", "Refunded"), ("m-2", "Refunded"), ("m-3", "Paid")] {
+            publish(sandbox, id, message_type).await;
+        }
+        sandbox.until_count(3, UNFINISHED).await;
+        let an_hour_ago = Db::in_seconds(-3600);
+        sandbox
+            .run(&format!(
+                "UPDATE inbox_messages SET stored_at = {an_hour_ago}"
+            ))
+            .await;
+        let alert = until_listed(sandbox, 1, AlertKind::Overdue).await.text();
+        for command in [
+            "reassign --consumer books --source books --type Refunded --to-consumer NAME --to-source NAME",
+            "inbox waiting dead-letter --consumer books --type Refunded",
+        ] {
+            assert!(alert.contains(command), "{alert}");
+        }
+        assert_eq!(sandbox.ledger_total().await, 0, "the key is in order");
+
+        let messages = sandbox.admin().await.messages();
+        let retiring = messages.dead_letter_all("books", Some("Refunded"), drop);
+        assert_eq!(retiring.await.unwrap(), 2);
+        sandbox.until_count(1, "ledger").await;
+        running.stop().await;
+
+        let running = old().register(refund::handler()).start().await;
+        replay_all(sandbox).await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-3", "m-1", "m-2"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -199,63 +222,10 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_messages_of_a_new_type_outlast_a_rollback_until_an_operator_unsubscribes() {
-        let sandbox = &Db::fresh(4).await;
-        let old = || {
-            local(sandbox)
-                .register(inline::handler())
-                .register(audit::handler())
-        };
-        let new = || old().register(refund::handler());
-        new().build().await.unwrap();
-        let running = old().start().await;
-        publish(sandbox, "m-1", "Paid").await;
-        publish(sandbox, "m-2", "Refunded").await;
-        sandbox.until_count(1, "ledger").await;
-        sandbox.until_count(0, UNSENT).await;
-        let overdue = format!(
-            "UPDATE inbox_messages SET stored_at = {}",
-            Db::in_seconds(-3600)
-        );
-        sandbox.until_count(1, UNFINISHED).await;
-        sandbox
-            .until_count(1, "inbox_messages WHERE status = 'pending'")
-            .await;
-        sandbox.run(&overdue).await;
-        let alert = until_listed(sandbox, 1, AlertKind::Overdue).await.text();
-        assert!(
-            alert.contains("outbox unsubscribe booked billing --type Refunded"),
-            "{alert}"
-        );
-        running.stop().await;
-
-        let running = new().start().await;
-        until_finished(sandbox).await;
-        running.stop().await;
-        assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
-
-        let outbox = sandbox.admin().await.outbox();
-        assert!(
-            outbox
-                .unsubscribe("booked", "billing", Some("Refunded"))
-                .await
-                .unwrap()
-                .is_some()
-        );
-        let running = old().start().await;
-        publish(sandbox, "m-3", "Refunded").await;
-        publish(sandbox, "m-4", "Paid").await;
-        until_finished(sandbox).await;
-        running.stop().await;
-        assert_eq!(sandbox.ledger().await, ["m-1", "m-2", "m-4"]);
-        assert_eq!(sandbox.dead_letters().await, [""; 0]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
     async fn a_canary_with_a_local_source_takes_no_message_for_the_broker() {
         let sandbox = &Db::fresh(4).await;
         let canary = local(sandbox).register(inline::handler()).start().await;
-        publish_to_broker(sandbox, "booked", "e-1").await;
+        publish_to_broker(sandbox, "books", "e-1").await;
         publish(sandbox, "m-1", "Paid").await;
         sandbox.until_count(1, "ledger").await;
         assert_eq!(
@@ -267,34 +237,11 @@ on_each_database!(
         canary.stop().await;
 
         let old = process(sandbox).relay(sandbox.broker.clone()).start().await;
-        publish_to_broker(sandbox, "booked", "e-2").await;
+        publish_to_broker(sandbox, "books", "e-2").await;
         sandbox.until_count(2, SENT).await;
         old.stop().await;
-        assert_eq!(sandbox.broker.queue_state("booked").ready, 2);
+        assert_eq!(sandbox.broker.queue_state("books").ready, 2);
         assert_eq!(sandbox.ledger().await, ["m-1"]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_resend_gives_a_new_consumer_no_old_message() {
-        let sandbox = &Db::fresh(4).await;
-        let billing = || {
-            local(sandbox)
-                .relay(sandbox.broker.clone())
-                .register(inline::handler())
-        };
-        let running = billing().start().await;
-        publish(sandbox, "m-1", "Paid").await;
-        publish_to_broker(sandbox, "events", "e-1").await;
-        until_finished(sandbox).await;
-        running.stop().await;
-
-        let running = billing().register(stored::handler()).start().await;
-        let outbox = sandbox.admin().await.outbox();
-        outbox.resend(&Filter::new(), drop).await.unwrap();
-        until_finished(sandbox).await;
-        running.stop().await;
-        assert_eq!(sandbox.ledger().await, ["m-1"]);
-        assert_eq!(sandbox.broker.queue_state("events").ready, 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -345,9 +292,9 @@ on_each_database!(
         for _ in 0..2 {
             publish(sandbox, "m-1", "Paid").await;
         }
-        publish_with(sandbox, "booked", "m-1", |it| it.local().tenant(&acme)).await;
+        publish_with(sandbox, "books", "m-1", |it| it.local().tenant(&acme)).await;
         let mut tx = sandbox.pool.begin().await.unwrap();
-        let other = tx.publish_bytes("booked", r#"{"account":"acc-1","amount":7}"#);
+        let other = tx.publish_bytes("books", r#"{"account":"acc-1","amount":7}"#);
         other.local().id("m-1").message_type("Paid").await.unwrap();
         tx.commit().await.unwrap();
         let running = books.start().await;
@@ -355,67 +302,6 @@ on_each_database!(
         running.stop().await;
         assert_eq!(sandbox.ledger().await, ["m-1"; 2]);
         assert_eq!(sandbox.dead_letters().await, ["collision"]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_type_that_nobody_takes_is_dead_lettered_or_ignored_and_blocks_no_key() {
-        let sandbox = &Db::fresh(4).await;
-        let billing = || local(sandbox).register(inline::handler());
-        billing().ignore(["Viewed"]).build().await.unwrap();
-        let relay = process(sandbox).relay(sandbox.broker.clone()).start().await;
-        for (id, message_type) in [("m-1", "Refunded"), ("m-2", "Viewed"), ("m-3", "Paid")] {
-            publish(sandbox, id, message_type).await;
-        }
-        sandbox.until_count(0, UNSENT).await;
-        relay.stop().await;
-        assert_eq!(sandbox.dead_letters().await, ["unknown_type"]);
-
-        let running = billing().ignore(["Refunded"]).start().await;
-        let other_role = local(sandbox)
-            .register(other_refund::handler())
-            .start()
-            .await;
-        sandbox.until_count(1, "ledger").await;
-        let (letters, all) = (
-            sandbox.admin().await.dead_letters(),
-            Filter::new().all_consumers(),
-        );
-        letters.replay_all(&all, drop).await.unwrap();
-        sandbox.until_count(2, "ledger").await;
-        tokio::join!(running.stop(), other_role.stop());
-        assert_eq!(sandbox.ledger().await, ["m-3", "m-1"]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_key_holds_up_no_message_of_a_handler_without_an_order() {
-        let sandbox = &Db::fresh(4).await;
-        let running = local(sandbox).register(look_up::handler()).start().await;
-        for id in ["early", "m-1"] {
-            publish(sandbox, id, "Paid").await;
-        }
-        sandbox.until_count(1, "ledger").await;
-        running.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_settings_of_a_relay_do_not_change_the_id() {
-        let sandbox = &Db::fresh(4).await;
-        let books = || local(sandbox).register(stored::handler());
-        books().build().await.unwrap();
-        let other_role = local(sandbox).register(other_refund::handler());
-        for relay in [other_role.tenant(Place::header("tenant")), books()] {
-            publish_with(sandbox, "booked", "m-1", |it| {
-                it.local().header("tenant", "acme")
-            })
-            .await;
-            let running = relay.start().await;
-            sandbox.until_count(0, UNSENT).await;
-            running.stop().await;
-        }
-        let running = books().start().await;
-        until_finished(sandbox).await;
-        running.stop().await;
-        assert_eq!(sandbox.ledger().await, ["m-1"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -469,11 +355,11 @@ on_each_database!(
         let version = |is_local| {
             let booked = match is_local {
                 true => SourceConfig::local(),
-                false => SourceConfig::new(sandbox.broker.queue("booked")),
+                false => SourceConfig::new(sandbox.broker.queue("books")),
             };
             process(sandbox)
                 .source("orders", sandbox.broker.queue("orders"))
-                .source("booked", booked)
+                .source("books", booked)
                 .relay(sandbox.broker.clone())
                 .state(IsLocal(is_local))
                 .register(forward::handler())
@@ -507,13 +393,13 @@ on_each_database!(
     order_by = "payload:/account",
     not_before = "payload:/due"
 )]
-async fn opinionated(_order: OrderPlaced, _tx: &mut Tx<sqlx::Sqlite>) -> Result<(), HandlerError> {
+async fn opinionated(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     Ok(())
 }
 
 #[tokio::test]
 async fn a_consumers_own_rules_are_refused_with_the_publishers_way_to_say_the_same() {
-    let sandbox = &sqlx::Sqlite::fresh(4).await;
+    let sandbox = &Sqlite::fresh(4).await;
     let source = SourceConfig::local()
         .id([Place::IdProperty])
         .id_scope("local")
@@ -521,7 +407,7 @@ async fn a_consumers_own_rules_are_refused_with_the_publishers_way_to_say_the_sa
         .message_type(Place::header("kind"))
         .transform(|envelope| async { Ok::<_, HandlerError>(envelope) });
     let inbox = process(sandbox)
-        .source("booked", source)
+        .source("books", source)
         .register(opinionated::handler());
     let error = inbox.build().await.unwrap_err().to_string();
     let of_source = ["id", "id_scope", "tenant", "message_type", "transform"]
@@ -536,46 +422,88 @@ async fn a_consumers_own_rules_are_refused_with_the_publishers_way_to_say_the_sa
     );
 }
 
-/// The recorded subscriptions follow the code that runs.
-mod deploys {
+#[inbox_handler(consumer = "audit", from = "books")]
+async fn intruder(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn another_consumer_cannot_name_a_local_source() {
+    let sandbox = &Sqlite::fresh(4).await;
+    let refused = local(sandbox).register(intruder::handler()).build().await;
+    let refused = refused.unwrap_err().to_string();
+    assert!(
+        refused.contains("belongs to the consumer of the same name"),
+        "{refused}"
+    );
+}
+
+/// Has no `from`, and would publish forever if it got its own local messages.
+#[inbox_handler(consumer = "shop")]
+async fn publish_to_account(order: OrderPlaced, tx: &mut Tx<Sqlite>) -> sqlx::Result<()> {
+    tx.publish(&order.account, &order).local().id("m-1").await?;
+    tx.publish("events", &order).await?;
+    Ok(())
+}
+
+#[inbox_handler(consumer = "acc-1", from = "acc-1")]
+async fn account(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+async fn kit(sandbox: &Sandbox<Sqlite>) -> TestInbox<'_, Sqlite> {
+    TestInbox::start(&sandbox.pool, |inbox| {
+        inbox
+            .source("orders", sandbox.broker.queue("orders"))
+            .source("acc-1", SourceConfig::local())
+            .register(publish_to_account::handler())
+            .register(account::handler())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_kit_delivers_local_messages_only_when_asked_and_only_to_their_consumer() {
+    let sandbox = &Sqlite::fresh(4).await;
+    let inbox = kit(sandbox).await;
+    for (id, expected) in [
+        ("o-1", TestOutcome::Processed),
+        ("o-2", TestOutcome::Duplicate),
+    ] {
+        inbox.source("orders").deliver(order(id)).await;
+        assert_eq!(inbox.deliver_local().await, [expected]);
+    }
+    assert_eq!(inbox.deliver_local().await, []);
+    assert_eq!(sandbox.ledger().await, ["m-1"]);
+    let published = inbox.published().await;
+    assert_eq!(
+        Vec::from_iter(published.iter().map(|it| &it.destination)),
+        ["events"; 2]
+    );
+}
+
+#[tokio::test]
+#[should_panic = "published to `acc-2`, but this inbox has no such consumer"]
+async fn the_kit_fails_on_a_name_that_is_no_consumer() {
+    let sandbox = &Sqlite::fresh(4).await;
+    let inbox = kit(sandbox).await;
+    inbox
+        .deliver(Envelope::new(r#"{"account":"acc-2","amount":1}"#).id("o-1"))
+        .await;
+    inbox.deliver_local().await;
+}
+
+mod options {
     use super::*;
 
-    async fn replay_all<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
-        let (letters, all) = (
-            sandbox.admin().await.dead_letters(),
-            Filter::new().all_consumers(),
-        );
-        letters.replay_all(&all, drop).await.unwrap();
-        until_finished(sandbox).await;
-    }
-
     on_each_database_tiered!(
-        #[inbox_handler(consumer = "books", on = "Paid", mode = "stored")]
-        async fn unordered(
-            order: OrderPlaced,
-            tx: &mut Tx<Db>,
-            id: MessageId,
-            attempt: Attempt,
-        ) -> Result<(), HandlerError> {
-            if id.as_str() == "flaky" && attempt.0 == 1 {
-                return Err(HandlerError::new("not yet"));
-            }
-            bill!(Db, order, id, tx);
-            Ok(())
-        }
-
         #[inbox_handler(consumer = "books", mode = "stored", order_by = "key")]
-        async fn any_in_order(
-            order: OrderPlaced,
-            tx: &mut Tx<Db>,
-            id: MessageId,
-            attempt: Attempt,
-        ) -> Result<(), HandlerError> {
-            unordered(order, tx, id, attempt).await
-        }
-
-        #[inbox_handler(consumer = "books", on = "Paid", mode = "stored", order_by = "key")]
-        async fn paid(
+        async fn books(
             order: OrderPlaced,
             tx: &mut Tx<Db>,
             id: MessageId,
@@ -584,147 +512,54 @@ mod deploys {
             Ok(())
         }
 
-        #[inbox_handler(consumer = "books", on = "Refunded", mode = "stored", order_by = "key")]
-        async fn refunded(
-            order: OrderPlaced,
-            tx: &mut Tx<Db>,
-            id: MessageId,
-        ) -> Result<(), HandlerError> {
-            paid(order, tx, id).await
+        #[inbox_handler(consumer = "books", created_at = "header:created-at")]
+        async fn timed(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+            Ok(())
         }
 
-        #[inbox_handler(consumer = "neighbor", on = "Refunded", order_by = "key")]
-        async fn neighbor(
-            order: OrderPlaced,
-            tx: &mut Tx<Db>,
-            id: MessageId,
-        ) -> Result<(), HandlerError> {
-            paid(order, tx, id).await
-        }
-
-        async fn publish_without_key(sandbox: &Sandbox<Db>, id: &str, message_type: &str) {
-            let mut tx = sandbox.pool.begin().await.unwrap();
-            let message = tx.publish_bytes("booked", order(id).payload).local();
-            message.id(id).message_type(message_type).await.unwrap();
-            tx.commit().await.unwrap();
+        #[inbox_handler(consumer = "ledger")]
+        async fn former(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+            Ok(())
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn the_options_of_the_latest_start_apply_to_every_type_that_it_takes() {
+        async fn a_row_has_a_creation_time_if_any_recorded_rule_has_one() {
             let sandbox = &Db::fresh(4).await;
-            let old = || local(sandbox).register(unordered::handler());
-            old().build().await.unwrap();
-            for id in ["flaky", "m-1", "m-2"] {
-                publish(sandbox, id, "Paid").await;
-            }
-            let running = local(sandbox)
-                .register(any_in_order::handler())
-                .start()
-                .await;
+            let old = local(sandbox).register(books::handler()).start().await;
+            publish(sandbox, "before", "Paid").await;
             until_finished(sandbox).await;
-            running.stop().await;
-            assert_eq!(sandbox.ledger().await, ["flaky", "m-1", "m-2"]);
+            old.stop().await;
+            let new = || local(sandbox).register(timed::handler()).build();
+            accept_ids(&sandbox.admin().await, &new().await.unwrap_err()).await;
+            new().await.unwrap();
 
-            let rolled_back = old().start().await;
-            publish_without_key(sandbox, "m-3", "Paid").await;
+            let rolled_back = local(sandbox).register(books::handler()).start().await;
+            publish(sandbox, "after", "Paid").await;
             until_finished(sandbox).await;
             rolled_back.stop().await;
-            sandbox.assert_stored_once("m-3").await;
+            let timed = "SELECT message_id FROM inbox_messages WHERE created_at IS NOT NULL";
+            assert_eq!(sandbox.texts(timed).await, ["after"]);
+            assert_eq!(sandbox.ledger().await, ["before", "after"]);
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn the_messages_of_an_unsubscribed_type_block_no_key() {
-            let sandbox = &Db::fresh(4).await;
-            for retired in [refunded::handler(), any_in_order::handler()] {
-                local(sandbox).register(retired).build().await.unwrap();
-            }
-            let running = local(sandbox).register(paid::handler()).start().await;
-            for (id, message_type) in [("m-1", "Refunded"), ("m-2", "Viewed"), ("m-3", "Paid")] {
-                publish(sandbox, id, message_type).await;
-            }
-            sandbox.until_count(3, UNFINISHED).await;
-            let leased_by_a_killed_instance = format!(
-                "UPDATE inbox_messages SET status = 'processing', claim_token = 'gone', claimed_at = {}, \
-                 next_attempt_at = {} WHERE message_id = 'm-1'",
-                Db::in_seconds(0),
-                Db::in_seconds(3600)
-            );
-            sandbox.run(&leased_by_a_killed_instance).await;
-
-            let outbox = sandbox.admin().await.outbox();
-            // At first, `*` still takes the refund.
-            for (name, dead_letters) in [("Refunded", 0), ("*", 2)] {
-                outbox
-                    .unsubscribe("booked", "books", Some(name))
-                    .await
-                    .unwrap();
-                assert_eq!(sandbox.dead_letters().await.len(), dead_letters, "{name}");
-            }
-            sandbox.until_count(1, "ledger").await;
-            running.stop().await;
-
-            let running = local(sandbox)
-                .register(any_in_order::handler())
-                .start()
-                .await;
-            replay_all(sandbox).await;
-            running.stop().await;
-            assert_eq!(sandbox.ledger().await, ["m-3", "m-1", "m-2"]);
-        }
-
-        #[tokio::test(flavor = "multi_thread")]
-        async fn a_consumer_that_is_renamed_as_the_guide_says_runs_each_message_once() {
-            let sandbox = &Db::fresh(4).await;
-            let (old, admin) = (
-                || local(sandbox).register(neighbor::handler()),
-                sandbox.admin().await,
-            );
-            old().build().await.unwrap();
-            admin.pause("neighbor").await.unwrap();
-            let old = old().start().await;
-            publish(sandbox, "for-old", "Refunded").await;
-            sandbox.until_count(0, UNSENT).await;
-            // Its age does not matter, because the new name has no claim that could have expired.
-            let long_ago = Db::in_seconds(-30 * 86_400);
-            let age = format!("UPDATE inbox_messages SET received_at = {long_ago}");
-            sandbox.run(&age).await;
-            let new = local(sandbox).register(refunded::handler()).start().await;
-            publish(sandbox, "for-both", "Refunded").await;
-            sandbox.until_count(0, UNSENT).await;
-            old.stop().await;
-
-            admin
-                .outbox()
-                .unsubscribe("booked", "neighbor", None)
-                .await
-                .unwrap();
-            let rename = Reassignment::new("neighbor", "booked").to_consumer("books");
-            admin.messages().reassign(&rename).await.unwrap();
-            until_finished(sandbox).await;
-            new.stop().await;
-            assert_eq!(sorted_ledger(sandbox).await, ["for-both", "for-old"]);
-        }
-
-        #[tokio::test(flavor = "multi_thread")]
-        async fn a_rename_that_ends_after_the_retention_repeats_no_message() {
+        async fn a_message_that_is_reassigned_after_the_retention_is_late() {
             // Without a purge, the expired claim could still be deleted while the messages move.
             for has_purged in [true, false] {
                 let sandbox = &Db::fresh(4).await;
                 let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-                let old = || local(sandbox).register(neighbor::handler());
-                let new = || local(sandbox).register(refunded::handler());
-                old().build().await.unwrap();
-                admin.pause("neighbor").await.unwrap();
-                for (inbox, ids) in [(old(), &["old", "recent"][..]), (new(), &["both"])] {
-                    let running = inbox.start().await;
-                    for id in ids {
-                        publish(sandbox, id, "Refunded").await;
-                    }
-                    sandbox.until_count(0, UNSENT).await;
-                    let of_books = format!("{UNFINISHED} AND consumer_name = 'books'");
-                    sandbox.until_count(0, &of_books).await;
-                    running.stop().await;
+                let old = process(sandbox).source("ledger", SourceConfig::local());
+                old.register(former::handler()).build().await.unwrap();
+                let new = || local(sandbox).register(books::handler());
+                for id in ["old", "recent", "both"] {
+                    publish_with(sandbox, "ledger", id, |it| it.local()).await;
                 }
+                publish(sandbox, "both", "Paid").await;
+                let running = new().start().await;
+                sandbox
+                    .until_count(1, "inbox_messages WHERE status = 'done'")
+                    .await;
+                running.stop().await;
                 let long_ago = Db::in_seconds(-30 * 86_400);
                 for (table, time) in [
                     ("inbox_processed_messages", "received_at"),
@@ -743,7 +578,9 @@ mod deploys {
                     assert_eq!(sandbox.claims_total().await, 0);
                 }
 
-                let rename = Reassignment::new("neighbor", "booked").to_consumer("books");
+                let rename = Reassignment::new("ledger", "ledger")
+                    .to_consumer("books")
+                    .to_source("books");
                 let report = admin.messages().reassign(&rename).await.unwrap();
                 let running = new().start().await;
                 replay_all(sandbox).await;
@@ -762,22 +599,22 @@ mod deploys {
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn a_tenant_that_is_only_in_the_subscribers_header_is_invalid_also_in_a_replay() {
+        async fn a_tenant_that_is_only_in_the_inboxs_header_is_invalid_also_in_a_replay() {
             let sandbox = &Db::fresh(4).await;
             for org in ["acme", "globex"] {
-                publish_with(sandbox, "booked", "invoice-1", |it| {
+                publish_with(sandbox, "books", "invoice-1", |it| {
                     it.local().header("x-org", org)
                 })
                 .await;
             }
             let acme = Tenant::new("acme").unwrap();
-            publish_with(sandbox, "booked", "both", |it| {
+            publish_with(sandbox, "books", "both", |it| {
                 it.local().header("x-org", "acme").tenant(&acme)
             })
             .await;
             publish(sandbox, "neither", "Paid").await;
-            let books = local(sandbox).register(paid::handler());
-            let running = books.tenant("header:x-org").start().await;
+            let inbox = local(sandbox).register(books::handler());
+            let running = inbox.tenant("header:x-org").start().await;
             until_finished(sandbox).await;
             assert_eq!(sandbox.dead_letters().await, ["invalid_tenant"; 2]);
 
@@ -789,33 +626,22 @@ mod deploys {
         }
 
         #[tokio::test(flavor = "multi_thread")]
-        async fn only_a_stored_handler_dead_letters_a_message_without_its_key() {
-            let sandbox = &Db::fresh(4).await;
-            publish_without_key(sandbox, "stored", "Paid").await;
-            publish_without_key(sandbox, "inline", "Refunded").await;
-            let inbox = local(sandbox).register(paid::handler());
-            let running = inbox.register(neighbor::handler()).start().await;
-            until_finished(sandbox).await;
-            assert_eq!(sandbox.dead_letters().await, ["no_ordering_key"]);
-
-            replay_all(sandbox).await;
-            let monitor = running.monitor();
-            running.stop().await;
-            assert_eq!(sandbox.ledger().await, ["inline", "stored"]);
-            assert_eq!(monitor.consumer("books").unwrap().dead_letters, 1);
-        }
-
-        #[tokio::test(flavor = "multi_thread")]
         async fn copies_and_collisions_are_counted_by_whichever_process_relays_them() {
             let sandbox = &Db::fresh(4).await;
-            let books = local(sandbox).register(paid::handler());
+            let own = local(sandbox).register(books::handler());
             let relay = process(sandbox).relay(sandbox.broker.clone());
-            for (id, inbox) in [("m-1", books), ("m-2", relay)] {
+            for (id, inbox) in [("m-1", own), ("m-2", relay)] {
                 let mut tx = sandbox.pool.begin().await.unwrap();
-                for amount in [1, 1, 2] {
+                for (amount, message_type) in
+                    [(1, "Paid"), (1, "Paid"), (2, "Paid"), (1, "Refunded")]
+                {
                     let payload = format!(r#"{{"account":"acc-1","amount":{amount}}}"#);
-                    let message = tx.publish_bytes("booked", payload).local().id(id);
-                    message.key("acc-1").message_type("Paid").await.unwrap();
+                    let message = tx.publish_bytes("books", payload).local().id(id);
+                    message
+                        .key("acc-1")
+                        .message_type(message_type)
+                        .await
+                        .unwrap();
                 }
                 tx.commit().await.unwrap();
                 let running = inbox.start().await;
@@ -823,26 +649,8 @@ mod deploys {
                 let monitor = running.monitor();
                 running.stop().await;
                 let counts = monitor.consumer("books").unwrap_or(monitor.total());
-                assert_eq!((counts.duplicates, counts.collisions), (2, 1), "{id}");
+                assert_eq!((counts.duplicates, counts.collisions), (1, 2), "{id}");
             }
-        }
-
-        #[tokio::test(flavor = "multi_thread")]
-        async fn a_brokers_dead_letter_is_not_replayed_to_a_local_destination_of_the_same_name() {
-            let sandbox = &Db::fresh(4).await;
-            let books = local(sandbox).register(unordered::handler()).start().await;
-            let other = process(sandbox).source("booked", sandbox.broker.queue("orders"));
-            let other = other.register(neighbor::handler()).start().await;
-            sandbox.deliver(order("m-1").message_type("Paid")).await;
-            replay_all(sandbox).await;
-            tokio::join!(books.stop(), other.stop());
-            assert_eq!(sandbox.ledger().await, [""; 0]);
-            assert_eq!(
-                sandbox
-                    .count("inbox_dead_letters WHERE status = 'open'")
-                    .await,
-                1
-            );
         }
     );
 }

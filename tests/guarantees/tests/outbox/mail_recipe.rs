@@ -41,11 +41,11 @@ async fn book(booking: Booking, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
         .bind(&booking.email)
         .execute(&mut *tx)
         .await?;
-    tx.publish("booked", &booking).local().await?;
+    tx.publish("mail", &booking).local().await?;
     Ok(())
 }
 
-#[inbox_handler(consumer = "mail", from = "booked")]
+#[inbox_handler(consumer = "mail", from = "mail")]
 async fn confirm(
     booking: Booking,
     steps: Steps<Postgres>,
@@ -58,7 +58,7 @@ async fn confirm(
 
 fn configure(inbox: InboxBuilder<Postgres>, mailer: &Mailer) -> InboxBuilder<Postgres> {
     inbox
-        .source("booked", SourceConfig::local())
+        .source("mail", SourceConfig::local())
         .state(mailer.clone())
         .register(book::handler())
         .register(confirm::handler())
@@ -72,14 +72,10 @@ async fn a_booking_is_confirmed_once(pool: PgPool) {
     })
     .await;
     let body = serde_json::json!({ "id": 1, "email": "ada@example.com" });
-    let (requests, booked) = (inbox.source("requests"), inbox.source("booked"));
 
-    requests.deliver(message("booking-1", &body)).await;
-    requests.deliver(message("booking-1", &body)).await;
-    for mail in inbox.published().await {
-        assert!(mail.is_local);
-        assert_eq!(booked.deliver(mail.envelope).await, TestOutcome::Processed);
-    }
+    inbox.deliver(message("booking-1", &body)).await;
+    inbox.deliver(message("booking-1", &body)).await;
+    assert_eq!(inbox.deliver_local().await, [TestOutcome::Processed]);
     assert_eq!(mailer.keys.lock().unwrap().len(), 1);
 }
 

@@ -599,12 +599,12 @@ async fn a_local_message_is_delivered() {
     let running = Inbox::builder(pool(through_pooler(&sandbox)))
         .behind_transaction_pooler()
         .fast_polls()
-        .source("orders", SourceConfig::local())
+        .source("billing", SourceConfig::local())
         .register(charge::handler())
         .start()
         .await;
     let mut tx = sandbox.pool.begin().await.unwrap();
-    let message = tx.publish_bytes("orders", order("m-1").payload).id("m-1");
+    let message = tx.publish_bytes("billing", order("m-1").payload).id("m-1");
     message
         .local()
         .key("ada")

@@ -77,7 +77,6 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
             ("entry_key", Bytes(32), Always),
             ("source", NAME, Always),
             ("recipients", NOTE, Sometimes),
-            ("is_local", Integer(4), ByDefault("0")),
             ("consumer_name", CONSUMER, Sometimes),
             ("message_id", Id(FailureText::MAX_BYTES), Sometimes),
             ("tenant", Id(MAX_ID_BYTES), Sometimes),
@@ -270,7 +269,6 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
         columns: vec![
             ("id", Integer(4), Always),
             ("brokers", NOTE, Sometimes),
-            ("destinations", NOTE, Sometimes),
             ("sent_retention_secs", Integer(8), Sometimes),
             ("retention_reset_at", Time, Sometimes),
             ("watermark", Time, Sometimes),

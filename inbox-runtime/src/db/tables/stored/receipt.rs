@@ -9,7 +9,7 @@ use super::message::{NewMessage, StoredKey};
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
 use crate::db::database::Storing;
-use crate::db::tables::claim::{BY_KEY, ClaimKey, ExistingClaim, watermark};
+use crate::db::tables::claim::{ClaimKey, ExistingClaim, watermark};
 use crate::db::tables::position::Position;
 use crate::db::values::content::Content;
 use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
@@ -105,12 +105,6 @@ impl<Db: Storing> StoredRows<'_, Db> {
             self.advance(&first, reached).await?;
         }
         Ok(known)
-    }
-
-    /// Deletes a row without an ordering key that the open transaction has [stored](Self::store).
-    pub(crate) async fn withdraw(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
-        let delete = key.query::<Db>(format!("DELETE FROM {} WHERE {BY_KEY}", self.table));
-        delete.uncached().execute(self.conn).await.map(drop)
     }
 
     async fn known(

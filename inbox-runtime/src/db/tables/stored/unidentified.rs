@@ -15,7 +15,6 @@ use crate::db::database::Storing;
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::check_written;
-use crate::db::tables::relay::RelayRows;
 use crate::db::values::content::Content;
 use crate::db::values::dead_letter::DeadLetterEntry;
 use crate::db::values::failure_text::FailureText;
@@ -83,25 +82,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if self.has_unidentified_replay(entry).await? {
             return Ok(false);
         }
-        let mut recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
-        // A local message has no queue through which a role that has subscribed since then could get it. The source's
-        // name does not show that it is local, because another service can give a broker's queue the same name.
-        let select = Query::<Db>::new(format!("SELECT is_local FROM {letters} WHERE id = $1"));
-        if select.integer(entry.id.0).one(self.conn).await?.flag(0)? {
-            let record = RelayRows::<Db>::new(self.conn, self.statements)
-                .get()
-                .await?;
-            for (consumer, subscription) in
-                record.destinations.get(&entry.source).into_iter().flatten()
-            {
-                if subscription
-                    .selecting(entry.message_type.as_deref())
-                    .is_some()
-                {
-                    recipients.add(consumer);
-                }
-            }
-        }
+        let recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
         let (consumers, recipients) = rows_for(entry.consumer.as_deref(), &recipients)?;
         for consumer in consumers {
             let insert = origin.query::<Db>(format!(

@@ -30,8 +30,6 @@ pub struct DeadLetter<'a> {
     pub consumer: Option<&'a str>,
     /// Without a consumer: the consumers that a replay offers the message to, separated by spaces.
     pub recipients: Option<&'a str>,
-    /// Without a consumer: whether the source is a local destination.
-    pub(crate) is_local: bool,
     /// The row in which the message has waited without an id.
     pub(crate) waited_in: Option<&'a Unidentified>,
     /// The handler's name, for display only.
@@ -67,7 +65,6 @@ impl<'a> DeadLetter<'a> {
             source,
             consumer: None,
             recipients: None,
-            is_local: false,
             waited_in: None,
             handler: None,
             id: None,

@@ -75,13 +75,13 @@ async fn record(notice: Notice, tx: &mut Tx<Postgres>) -> Result<(), HandlerErro
     .await?;
     if is_new {
         for to in &notice.recipients {
-            tx.publish("mails", &(to, notice.id)).local().await?;
+            tx.publish("mailer", &(to, notice.id)).local().await?;
         }
     }
     Ok(())
 }
 
-#[inbox_handler(consumer = "mailer", from = "mails")]
+#[inbox_handler(consumer = "mailer", from = "mailer")]
 async fn send(
     (to, notice): (String, i64),
     steps: Steps<Postgres>,
@@ -94,7 +94,7 @@ async fn send(
 
 fn configure(inbox: InboxBuilder<Postgres>, mailer: Mailer) -> InboxBuilder<Postgres> {
     inbox
-        .source("mails", SourceConfig::local())
+        .source("mailer", SourceConfig::local())
         .state(mailer)
         .register(record::handler())
         .register(send::handler())
@@ -145,11 +145,7 @@ async fn a_refused_address_repeats_no_mail() -> inbox_drivers::Result {
     .await;
     let notices = |n| message(format!("notice-{n}"), &notice(n, &recipients));
     inbox.source("notices").deliver(notices(0)).await;
-    let mut outcomes = Vec::new();
-    for mail in inbox.published().await {
-        assert!(mail.is_local);
-        outcomes.push(inbox.source("mails").deliver(mail.envelope).await);
-    }
+    let outcomes = inbox.deliver_local().await;
     assert!(
         matches!(
             outcomes[..],

@@ -93,7 +93,7 @@ pub(super) async fn run_old_release<Db: Handlers>(sandbox: &Sandbox<Db>, now: u6
     let mut tx = sandbox.pool.begin().await.unwrap();
     let payload = order("").payload;
     let local = tx
-        .publish_bytes("local", payload.clone())
+        .publish_bytes("receipts", payload.clone())
         .local()
         .id("local-1");
     local.message_type("Booked").key("e").await.unwrap();

@@ -135,7 +135,7 @@ pub(super) fn builder<Db: TestDatabase>(
             open("eu").id_scope("eu").tenant(Place::header("tenant")),
         )
         .source("wrapped", wrapped.id_scope("wrapped"))
-        .source("local", SourceConfig::local())
+        .source("receipts", SourceConfig::local())
         .relay(Rejecting(sandbox.broker.clone(), release))
         .broker_name("main")
         .retention(retention)
@@ -199,12 +199,12 @@ on_each_database!(
         book("books", &order, tx, &id, release).await?;
         if id.as_str() == "booked-1" {
             tx.publish("charges", &order).message_type("Charged").await?;
-            tx.publish("local", &order).local().id("delayed-4").message_type("Booked").await?;
+            tx.publish("receipts", &order).local().id("delayed-4").message_type("Booked").await?;
         }
         Ok(())
     }
 
-    #[inbox_handler(consumer = "receipts", on = "Booked", from = "local", order_by = "key")]
+    #[inbox_handler(consumer = "receipts", on = "Booked", from = "receipts", order_by = "key")]
     async fn mail(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
