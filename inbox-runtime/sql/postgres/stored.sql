@@ -54,8 +54,9 @@ SELECT concat(
 -- primary key backward. With `status >= 'pending'`, it could look for retries among the dead entries.
 SELECT id, status FROM (
     SELECT later.id, later.status
-    -- These ranges also cover `stopped`, and the statuses of a later version.
-    FROM (VALUES ('pending', 'processing'), ('processing', 'waiting'), ('waiting', '~')) AS statuses (low, high),
+    -- These ranges also cover `stopped`, and the statuses of a later version. The bounds have only letters, because an
+    -- English collation sorts symbols first.
+    FROM (VALUES ('pending', 'processing'), ('processing', 'waiting'), ('waiting', 'zz')) AS statuses (low, high),
     LATERAL (
         SELECT id, status FROM {messages}
         WHERE consumer_name = {consumer} AND ordering_key = asked.key AND status >= 'pending' AND status < statuses.high

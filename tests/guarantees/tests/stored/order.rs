@@ -276,3 +276,17 @@ mod races {
         }
     );
 }
+
+/// A tool that recreates the tables may leave out their `COLLATE "C"`.
+#[cfg(feature = "servers")]
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_stay_in_order_in_tables_with_an_english_collation() {
+    let fleet = Fleet::<sqlx::Postgres>::new().await;
+    let english = r#"ALTER TABLE inbox_messages ALTER status TYPE text COLLATE "en-x-icu",
+        ALTER ordering_key TYPE text COLLATE "en-x-icu""#;
+    fleet.sandbox.run(english).await;
+    let running = fleet.inbox(ORDERED).start().await;
+    fleet.publish(&ids(2, 5));
+    fleet.expect_in_order(&ids(2, 5)).await;
+    running.stop().await;
+}
