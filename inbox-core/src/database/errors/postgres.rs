@@ -46,8 +46,10 @@ pub(crate) fn classify_code(error: &dyn DatabaseError) -> ErrorClass {
         "42804" | "42846" | "42P08" | "428C9" | "42702" | "42725" | "42809" => Schema,
         // Stale state cached by the connection: prepared statements, parameter types, type OIDs.
         "26000" | DUPLICATE_STATEMENT | "22P03" | "XX000" => Connection,
-        // Transaction and idle-session timeouts, which a slow handler can reach.
-        "25P03" | "25P04" | "57P05" => Connection,
+        // The session was idle between transactions.
+        "57P05" => Connection,
+        // These limits end the session, but it is the transaction that has exceeded them, as with statement_timeout.
+        "25P03" | "25P04" => Other,
         // This message exceeds temp_file_limit.
         "53400" => Statement,
         // A sequence has run out of numbers.

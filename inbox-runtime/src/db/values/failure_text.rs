@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use inbox_core::__internal::{chain, with_causes};
+
 /// Error text in a form that every database can store.
 ///
 /// U+0000 is escaped as `\0`. Text longer than [`FailureText::MAX_BYTES`] is truncated at a character boundary, and
@@ -28,13 +30,30 @@ impl FailureText {
     /// Formats an error with its whole `source()` chain.
     #[must_use]
     pub fn of_error(error: &(dyn std::error::Error + 'static)) -> Self {
-        Self::new(inbox_core::__internal::with_causes(error))
+        let text = with_causes(error);
+        match chain(error).find_map(exceeded_setting) {
+            Some(setting) => Self::new(format_args!("{text} (the server's `{setting}`)")),
+            None => Self::new(text),
+        }
     }
 
     /// Returns the text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+/// Returns the PostgreSQL setting that has ended a transaction. The server's message does not name it.
+fn exceeded_setting(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+    match &*error
+        .downcast_ref::<sqlx::Error>()?
+        .as_database_error()?
+        .code()?
+    {
+        "25P03" => Some("idle_in_transaction_session_timeout"),
+        "25P04" => Some("transaction_timeout"),
+        _ => None,
     }
 }
 

@@ -577,12 +577,35 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_handler_that_exceeds_the_servers_idle_limit_spends_its_attempts() {
+        let idle = || {
+            vec![
+                run("SET LOCAL idle_in_transaction_session_timeout = '100ms'"),
+                Step::Sleep(Duration::from_millis(500)),
+            ]
+        };
+        let mut with_statement = idle();
+        with_statement.push(run("SELECT 1"));
+        let script = Script::default().always("statement", with_statement);
+        let (sandbox, stage) = stage(script.always("fence", idle())).await;
+        for id in ["statement", "fence"] {
+            stage.deliver(id).await;
+            assert_eq!(stage.script.runs(id), 2, "{id}");
+        }
+        assert_eq!(sandbox.dead_letters().await, ["attempts_exhausted"; 2]);
+        for text in sandbox.dead_letter_texts().await {
+            assert!(
+                text.contains("`idle_in_transaction_session_timeout`"),
+                "{text}"
+            );
+        }
+        assert_eq!(sandbox.ledger_total().await, 0);
+        stage.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_breaks_its_own_connection_is_parked_with_an_alert() {
-        let idle = [
-            run("SET LOCAL idle_in_transaction_session_timeout = '100ms'"),
-            Step::Sleep(Duration::from_millis(500)),
-            run("SELECT 1"),
-        ];
+        let idle = [run("DO $$ BEGIN RAISE USING ERRCODE = '57P05'; END $$")];
         let (sandbox, stage) = stage(Script::default().always("m-1", idle)).await;
         stage.publish("m-1");
         stage.deliver("m-2").await;

@@ -465,13 +465,8 @@ async fn each_fault_in_the_applications_code_raises_an_alert_that_expires() {
         _region: Region,
     ) -> Result<(), HandlerError> {
         if id.as_str() == "connection" {
-            sqlx::query("SET LOCAL idle_in_transaction_session_timeout = 1")
-                .execute(&mut *tx)
-                .await?;
-            loop {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-                sqlx::query("SELECT 1").execute(&mut *tx).await?;
-            }
+            let stale = sqlx::query("DO $$ BEGIN RAISE USING ERRCODE = '26000'; END $$");
+            stale.execute(&mut *tx).await?;
         }
         Err(HandlerError::reject("the account is closed"))
     }

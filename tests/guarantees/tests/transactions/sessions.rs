@@ -187,7 +187,11 @@ where
     stage.publish("m-1");
     stage.deliver("m-2").await;
     assert_eq!(stage.script.runs("m-1"), 2);
-    assert_eq!(stage.monitor.total().failures, 0, "once may be the network");
+    // Only PostgreSQL says that the handler has exceeded a limit. Otherwise, it may be the network.
+    assert_eq!(
+        stage.monitor.total().failures,
+        u64::from(Db::NAME == "PostgreSQL")
+    );
     for id in ["m-1", "m-2"] {
         sandbox.assert_stored_once(id).await;
     }
