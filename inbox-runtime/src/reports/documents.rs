@@ -73,9 +73,9 @@ impl Timestamped<ProcessReport> {
         self.report.next_in.is_some() && !self.is_running(now)
     }
 
-    /// Returns `true` if the process has stopped so recently that its successor may not have reported yet.
+    /// Returns `true` if the process has stopped so recently that no message can have waited too long since.
     pub(crate) fn has_just_stopped(&self, now: SystemTime) -> bool {
-        self.report.next_in.is_none() && self.age(now) < self.report.limits.window / 2
+        self.report.next_in.is_none() && self.age(now) < self.report.limits.behind_threshold
     }
 }
 

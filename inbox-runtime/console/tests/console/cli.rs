@@ -259,7 +259,7 @@ on_each_database_tiered!(
         );
 
         incident.running.stop().await;
-        let then = Db::in_seconds(-60);
+        let then = Db::in_seconds(-600);
         Db::run(
             &incident.sandbox.pool,
             &format!("UPDATE inbox_reports SET written_at = {then}"),

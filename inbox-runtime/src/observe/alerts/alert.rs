@@ -106,14 +106,15 @@ pub enum AlertKind {
     StandbysBehind,
     /// A source is unreachable.
     SourceDown,
-    /// Three processes of a consumer, one after another, have ended without a shutdown within ten minutes. The alert
-    /// clears when a later one has run for two minutes.
+    /// Three processes of a consumer, one after another, have ended without a shutdown within ten minutes, each less
+    /// than two minutes after its start. The alert clears when a later one has run for two minutes, or ten minutes after
+    /// the last end.
     CrashLoop,
     /// The status lacks evidence: the last process of a consumer or a source has stopped reporting without a shutdown,
     /// no process reports at all, or none has counted the rows for two minutes.
     NotReporting,
-    /// The last process of a consumer or a source has shut down in the last hour. A new process has six
-    /// [report intervals](crate::InboxBuilder::report_interval) to take over.
+    /// The last process of a consumer or a source has shut down in the last hour. None has taken over within the
+    /// [`behind_threshold`](crate::InboxBuilder::behind_threshold).
     NotRunning,
 
     // Causes of the failures that follow.

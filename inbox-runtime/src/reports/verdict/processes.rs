@@ -16,7 +16,7 @@ mod tests;
 /// The time within which three ends without a shutdown are a crash loop.
 const CRASH_PERIOD: Duration = Duration::from_mins(10);
 
-/// How long a successor must run to end a crash loop.
+/// How long a process must run not to be part of a crash loop, and to end one.
 const STABLE_AFTER: Duration = Duration::from_mins(2);
 
 /// How long before a shutdown the successor in a deploy can have started.
@@ -124,7 +124,8 @@ pub(super) fn crash_loops(reports: &[Row], now: SystemTime) -> Vec<Alert> {
     let alerts = by_consumer(reports).into_iter().filter_map(|(name, own)| {
         // The processes of a lost machine ran at the same time, so only one of them counts.
         let mut ends = Vec::<&Row>::new();
-        for row in own.iter().rev().filter(|it| it.is_silent(now)) {
+        let has_crashed = |it: &&&Row| it.is_silent(now) && it.report.uptime < STABLE_AFTER;
+        for row in own.iter().rev().filter(has_crashed) {
             if ends.last().is_none_or(|previous| follows(row, previous)) {
                 ends.push(row);
             }
@@ -133,7 +134,8 @@ pub(super) fn crash_loops(reports: &[Row], now: SystemTime) -> Vec<Alert> {
             elapsed(first.written_at, third.written_at) <= CRASH_PERIOD
                 && !own.iter().any(|it| follows(it, third) && it.report.uptime >= STABLE_AFTER)
         })?;
-        let last = &ends.last()?.report;
+        // A canary that crashed and was removed has no successor.
+        let last = &ends.last().filter(|it| it.age(now) <= CRASH_PERIOD)?.report;
         let mut alert = about(name, AlertKind::CrashLoop, Some(first.written_at), String::new());
         alert.detail = format!(
             "{} processes of {} have ended one after another without a shutdown; the last one ({}) reported for {}, \

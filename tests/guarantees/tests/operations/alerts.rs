@@ -357,6 +357,8 @@ async fn an_old_backlog_is_overdue_unless_its_consumer_is_paused() {
     sandbox.until_count(20, "ledger").await;
     until_listed(&sandbox, 0, AlertKind::Overdue).await;
     running.stop().await;
+    let earlier = "UPDATE inbox_reports SET written_at = written_at - interval '6 minutes'";
+    sandbox.run(earlier).await;
     let stopped = until_listed(&sandbox, 1, AlertKind::NotRunning).await;
     assert_eq!(stopped.subjects(AlertKind::NotRunning), ["books"]);
 }

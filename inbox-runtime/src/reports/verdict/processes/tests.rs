@@ -12,6 +12,7 @@ fn life((start, end): (u64, u64)) -> Row {
     let report = json!({
         "uptime": Duration::from_secs(end - start),
         "next_in": Duration::from_secs(5),
+        "limits": {"behind_threshold": Duration::from_mins(5), "window": Duration::from_mins(1)},
         "consumers": {"billing": {}, "": {}},
         "sources": {"orders": true},
         "subscriptions": [[{"consumer": "billing", "source": "orders"}, 1]],
@@ -40,21 +41,33 @@ fn kinds(reports: impl IntoIterator<Item = Row>) -> Vec<AlertKind> {
 
 #[test]
 fn only_three_successive_ends_without_a_stable_successor_are_a_crash_loop() {
-    let crashes = [(0, 2_000), (2_010, 2_015), (2_030, 2_030)];
+    let crashes = [(2_500, 2_600), (2_610, 2_615), (2_630, 2_630)];
     for (case, ends, successor, expected) in [
         ("a loop", &crashes[..], 2_900, &[CrashLoop][..]),
         ("an older sibling", &crashes, 0, &[CrashLoop]),
         ("a stable successor", &crashes, 2_880, &[]),
+        (
+            "spot instances",
+            &[(2_400, 2_530), (2_540, 2_670), (2_680, 2_810)],
+            0,
+            &[],
+        ),
+        (
+            "a removed canary",
+            &[(2_000, 2_001), (2_010, 2_011), (2_020, 2_021)],
+            0,
+            &[],
+        ),
         ("two ends", &crashes[..2], 2_900, &[]),
         (
             "a lost machine",
-            &[(0, 2_000), (1, 2_001), (2, 2_002)],
+            &[(2_500, 2_600), (2_501, 2_601), (2_502, 2_602)],
             2_900,
             &[],
         ),
         (
             "rare ends",
-            &[(0, 1_000), (1_010, 1_400), (1_410, 1_800)],
+            &[(1_990, 2_000), (2_390, 2_400), (2_790, 2_800)],
             2_900,
             &[],
         ),
@@ -77,6 +90,13 @@ fn a_shutdown_differs_from_silence_also_if_only_the_receiving_process_is_gone() 
     ] {
         assert_eq!(kinds([last.clone()]), [kind]);
         assert_eq!(kinds([last, worker.clone()]), [kind]);
+    }
+}
+
+#[test]
+fn a_clean_stop_is_an_alert_only_after_the_threshold() {
+    for (stopped_for, expected) in [(299, &[][..]), (300, &[NotRunning])] {
+        assert_eq!(kinds([stopped(life((0, NOW - stopped_for)))]), expected);
     }
 }
 
