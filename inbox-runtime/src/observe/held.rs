@@ -348,9 +348,13 @@ impl HeldReport {
         let ids = HashSet::<_>::from_iter(excused().flat_map(|it| &it.id));
         let keys = HashSet::<_>::from_iter(excused().flat_map(|it| it.ordering_key));
         let follows = |it: &Entry| {
-            matches!(it.retry, None | Some((Setback::RunsElsewhere, _)))
-                && (it.id.as_ref().is_some_and(|id| ids.contains(id))
-                    || it.ordering_key.is_some_and(|key| keys.contains(&key)))
+            // One that has met another transaction's claim has its own excuse, which ends. Its redelivery looks like a
+            // first run, and would otherwise hide it each time that it waits for that claim again.
+            matches!(
+                (it.retry, it.run),
+                (None, _) | (Some((Setback::RunsElsewhere, _)), None)
+            ) && (it.id.as_ref().is_some_and(|id| ids.contains(id))
+                || it.ordering_key.is_some_and(|key| keys.contains(&key)))
         };
         let overdue = all
             .iter()

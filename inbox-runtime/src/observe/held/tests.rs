@@ -40,6 +40,18 @@ fn a_first_run_excuses_its_copies_and_its_key_until_its_timeout() {
 }
 
 #[test]
+fn a_redelivery_does_not_excuse_a_message_whose_claim_stays_locked() {
+    let all = HeldMessages::new(MINUTE);
+    let first = add(&all, "m-1", Some(1), 6);
+    first.record_run(MINUTE);
+    first.record_retry(Setback::RunsElsewhere, Duration::ZERO, None, None);
+    drop(first);
+    let again = add(&all, "m-1", Some(1), 0);
+    again.record_run(MINUTE);
+    assert_eq!(overdue_in(&all, 0).unwrap(), "m-1");
+}
+
+#[test]
 fn a_requested_wait_is_excused_until_it_ends_but_only_for_an_hour() {
     for (delay, excused, overdue) in [(20, 24, 26), (600, 59, 61)] {
         let all = HeldMessages::new(MINUTE);
