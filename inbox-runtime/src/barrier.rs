@@ -24,7 +24,7 @@ use crate::db::{
     RecordedStandbys, Replication, Server, Session, SessionConfig, Standbys,
 };
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, Alerts};
+use crate::observe::{AlertDetail, AlertKind, Alerts};
 use crate::task::spawn;
 use crate::wording::list;
 
@@ -236,7 +236,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
         records: Records,
         waited: Duration,
         polled: &sqlx::Result<Replication>,
-    ) -> String {
+    ) -> AlertDetail {
         let state = match polled {
             // `build()` checks this privilege only in a process that configures standbys itself.
             Ok(replication) if replication.standbys.is_empty() && self.configured.is_empty() => {
@@ -250,12 +250,14 @@ impl<Db: InboxDatabase> Barrier<Db> {
         };
         let reset = |owner: &Owner| format!(", then run `{}`", owner.command("reset-durability"));
         let resets = String::from_iter(self.recorded(records).keys().map(reset));
-        format!(
-            "acknowledgments and outbox messages have waited {} s for {} ({state}); restore replication, or change \
-             `.durability(..)`{resets}",
-            waited.as_secs(),
-            self.required(records)
-        )
+        let (waited, required) = (waited.as_secs(), self.required(records));
+        AlertDetail::new(format!(
+            "acknowledgments and outbox messages have waited {waited} s for {required}"
+        ))
+        .cause(state)
+        .remedy(format!(
+            "restore replication, or change `.durability(..)`{resets}"
+        ))
     }
 
     /// Finds out where a new connection leads. If that is not one of `servers`, ends the use of that one: its sessions

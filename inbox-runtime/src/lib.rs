@@ -194,7 +194,8 @@ pub mod adapter {
 pub mod monitor {
     pub use crate::inbox::ShutdownReport;
     pub use crate::observe::{
-        Alert, AlertKind, Condition, Counts, Health, Monitor, Propagator, RelayStatus, Subject,
+        Alert, AlertDetail, AlertKind, Condition, Counts, Health, Monitor, Propagator, RelayStatus,
+        Subject,
     };
 }
 

@@ -205,13 +205,56 @@ pub(super) fn alert_title(alert: &Alert) -> String {
     }
 }
 
-/// Returns an alert's detail as a sentence.
-pub(super) fn headline(alert: &Alert) -> String {
-    let mut text = line(&alert.detail);
+/// Escapes text, and begins it with a capital letter.
+pub(super) fn sentence(text: &str) -> String {
+    let mut text = line(text);
     if let Some(first) = text.get_mut(..1) {
         first.make_ascii_uppercase();
     }
     text
+}
+
+/// Returns the lines of an alert: its symptom, its cause and its remedy.
+pub(super) fn alert_lines(alert: &Alert) -> Vec<String> {
+    let detail = &alert.detail;
+    let parts = [
+        Some(&detail.symptom),
+        detail.cause.as_ref(),
+        detail.remedy.as_ref(),
+    ];
+    parts.into_iter().flatten().map(|it| sentence(it)).collect()
+}
+
+/// Returns the lines of the most urgent alert, and names the blocking sessions among them.
+///
+/// A lock comes directly after the symptom, because nothing else helps while it is held. An old snapshot comes last,
+/// because it may be a harmless dump.
+pub(super) fn headlines(worst: &Alert, status: &Status) -> Vec<String> {
+    let mut lines = alert_lines(worst);
+    for session in &status.blocking_sessions {
+        let named = sentence(&session.to_string());
+        if !session.holds_lock {
+            lines.push(named);
+            continue;
+        }
+        let remedy = match session.process {
+            Some(id) => format!(
+                "Ask its owner to end that transaction, or run `SELECT pg_terminate_backend({id})`"
+            ),
+            None => "Find it in `pg_prepared_xacts`, and commit it or roll it back".to_owned(),
+        };
+        lines.splice(1..1, [named, remedy]);
+    }
+    lines
+}
+
+/// Names the processes that report an alert, unless the tables show it.
+pub(super) fn alert_processes(alert: &Alert) -> Option<String> {
+    match &alert.processes[..] {
+        [] => None,
+        [process] => Some(format!("in {}", line(process))),
+        several => Some(format!("in {} processes", several.len())),
+    }
 }
 
 /// Returns the headline of a status that has no alerts, if it lacks the evidence that nothing needs attention.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{Admin, AdminError, Role};
 use crate::db::{ConsumerRow, InboxDatabase};
 use crate::maintenance::{nodes, partitions};
-use crate::observe::{Alert, AlertKind, Subject};
+use crate::observe::{Alert, AlertDetail, AlertKind, Subject};
 use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::about;
 use crate::wording::list;
@@ -41,10 +41,10 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                     others if others.is_empty() => String::new(),
                     others => format!(", which also stops {}", list(others.into_iter())),
                 };
-                let detail = format!(
-                    "the consumer `{name}` was paused by {by:?}{effect}; run `inbox consumers resume {name}` to \
-                     resume it"
-                );
+                let detail = AlertDetail::new(format!(
+                    "the consumer `{name}` was paused by {by:?}{effect}"
+                ))
+                .remedy(format!("run `inbox consumers resume {name}` to resume it"));
                 alerts.push(about(name, AlertKind::Paused, record.paused_at, detail));
             }
             if record.partitioned_from.is_some() {

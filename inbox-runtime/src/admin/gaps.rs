@@ -2,7 +2,7 @@
 
 use super::{Admin, AdminError, CanChange, Role};
 use crate::db::{InboxDatabase, ReportRows};
-use crate::observe::{Alert, AlertKind, Subject};
+use crate::observe::{Alert, AlertDetail, AlertKind, Subject};
 
 impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Clears a source's [alert for missed messages](AlertKind::MessagesMissed). Returns `false` if it has none.
@@ -37,14 +37,17 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         let details = self.read(|conn, statements| {
             Box::pin(async move { ReportRows::<Db>::new(conn, *statements).gap_alerts().await })
         });
-        let alerts = details.await?.into_iter().map(|(source, (since, detail))| {
-            Alert::new(
-                AlertKind::MessagesMissed,
-                Subject::source(&source),
-                Some(since),
-                detail,
-            )
-        });
+        let alerts = details
+            .await?
+            .into_iter()
+            .map(|(source, (since, description))| {
+                Alert::new(
+                    AlertKind::MessagesMissed,
+                    Subject::source(&source),
+                    Some(since),
+                    AlertDetail::of_gap(&source, &description),
+                )
+            });
         Ok(alerts.collect())
     }
 }

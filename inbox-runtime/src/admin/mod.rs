@@ -54,11 +54,11 @@ pub use status::{ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]
 pub use crate::db::{
-    AuditEntry, BlockedKey, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterId,
-    DeadLetterReason, DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId, OutboxSize,
-    OutboxState, Partition, ProcessedEntry, ReassignReport, Reassignment, RecordKind, RerunRecord,
-    RerunRequest, ResendReport, Unfinished, UnknownReason, WaitingDetails, WaitingEntry, WaitingId,
-    WaitingState,
+    AuditEntry, BlockedKey, BlockingSession, DeadLetterCause, DeadLetterDetails, DeadLetterEntry,
+    DeadLetterId, DeadLetterReason, DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId,
+    OutboxSize, OutboxState, Partition, ProcessedEntry, ReassignReport, Reassignment, RecordKind,
+    RerunRecord, RerunRequest, ResendReport, Unfinished, UnknownReason, WaitingDetails,
+    WaitingEntry, WaitingId, WaitingState,
 };
 pub use crate::observe::{IgnoredMessages, LastError};
 pub use crate::reports::documents::MessageCounts;

@@ -1,10 +1,11 @@
 //! Explains why a consumer's oldest overdue message has not finished.
 
+use std::fmt;
 use std::time::Duration;
 
 use super::{Admin, AdminError, Role};
-use crate::db::{InboxDatabase, Obstacle, WaitingDetails, WaitingState};
-use crate::observe::{Alert, AlertKind};
+use crate::db::{BlockingSession, ConsumerRow, InboxDatabase, WaitingDetails, WaitingState};
+use crate::observe::{Alert, AlertDetail, AlertKind};
 use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::{Facts, Overdue};
 use crate::wording::{excerpt, span};
@@ -13,18 +14,31 @@ use crate::wording::{excerpt, span};
 const OLD_SNAPSHOT: Duration = Duration::from_mins(1);
 
 impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
-    /// Also names the database sessions that are in the way of the consumers that are overdue or behind.
+    /// If the inbox `is_locked`, an alert advises nothing about its message, because only the lock's holder can help.
     pub(super) async fn explain_overdue(
         &self,
         alerts: &mut [Alert],
         facts: &Facts<'_>,
+        records: &[ConsumerRow],
+        is_locked: bool,
     ) -> Result<(), AdminError> {
-        let obstacles = self.obstacles(alerts, facts).await;
-        let is_locked = obstacles.iter().any(|it| it.holds_lock);
         for alert in alerts.iter_mut().filter(|it| it.kind == AlertKind::Overdue) {
-            let explanation = match facts.overdue(consumer_of(alert)) {
-                Some((Overdue::Row(id), ..)) => {
-                    self.describe_row(id, &facts.running(), is_locked).await?
+            match facts.overdue(consumer_of(alert)) {
+                Some((Overdue::Row(id), age, _)) => {
+                    let reading =
+                        self.read_messages(move |rows, _| Box::pin(rows.read_unfinished(id)));
+                    let Some(message) = reading.await? else {
+                        let owner = alert.subject.describe();
+                        let symptom =
+                            format!("a message of {owner} was unfinished for {}", span(age));
+                        alert.detail = AlertDetail::new(symptom)
+                            .cause("it has ended since the last count, but others may be overdue")
+                            .remedy("look again in a few seconds");
+                        continue;
+                    };
+                    let (cause, remedy) =
+                        describe_row(&message, &facts.running(), records, is_locked);
+                    (alert.detail.cause, alert.detail.remedy) = (Some(cause), remedy);
                 }
                 Some((Overdue::Held(process, held), ..)) => {
                     let message = identify(
@@ -32,75 +46,96 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                         held.tenant.as_deref(),
                         held.handler.as_deref(),
                     );
-                    format!("{message}, in the process {process}; {}", held.cause)
+                    alert.detail.cause = Some(format!(
+                        "{message}, in the process {process}; {}",
+                        held.cause
+                    ));
                 }
-                None => continue,
-            };
-            alert.detail += &format!(": {explanation}");
-        }
-        for alert in alerts.iter_mut().filter(|it| is_slow(it)) {
-            alert.detail.extend(obstacles.iter().map(describe_obstacle));
+                None => {}
+            }
         }
         Ok(())
     }
 
-    async fn describe_row(
+    /// Finds the database sessions that may have caused these alerts.
+    pub(super) async fn blocking_sessions(
         &self,
-        id: i64,
-        running: &[&ProcessReport],
-        is_locked: bool,
-    ) -> Result<String, AdminError> {
-        let reading = self.read_messages(move |rows, _| Box::pin(rows.read_unfinished(id)));
-        let Some(message) = reading.await? else {
-            return Ok("it has ended since the last count".to_owned());
-        };
-        let entry = &message.entry;
-        let identity = identify(
-            entry.message_id.as_deref(),
-            entry.tenant.as_deref(),
-            handler_of(&message, running),
-        );
-        let records = self.consumer_rows().await?;
-        let is_local = message.source == entry.consumer
-            && records
-                .iter()
-                .any(|it| it.name == entry.consumer && it.local_rule().is_some());
-        if let Some(advice) = unmatched(&message, running, is_local) {
-            return Ok(format!("{identity}; {advice}"));
-        }
-        Ok(match (&entry.failure, entry.state) {
-            (_, WaitingState::Queued) => format!(
-                "{identity}; it is the first of its ordering key, but the key has not advanced to it; run \
-                 `inbox waiting show {id}`"
-            ),
-            // Neither a retry nor a dead letter helps against a lock.
-            (Some(failure), _) if is_locked => {
-                format!("{identity}; last error: {}", excerpt(failure))
-            }
-            (Some(failure), _) => format!(
-                "{identity}; last error: {}; run `inbox waiting retry {id}` to try again, or \
-                 `inbox waiting dead-letter {id}` to continue without it",
-                excerpt(failure)
-            ),
-            (None, _) => {
-                format!("{identity}; it has recorded no error")
-            }
-        })
-    }
-
-    async fn obstacles(&self, alerts: &[Alert], facts: &Facts<'_>) -> Vec<Obstacle> {
-        let thresholds = alerts
-            .iter()
-            .filter(|it| is_slow(it))
-            .map(|it| facts.threshold(consumer_of(it)));
-        let Some(min_age) = thresholds.min().map(|it| it.min(OLD_SNAPSHOT)) else {
+        alerts: &[Alert],
+        facts: &Facts<'_>,
+    ) -> Vec<BlockingSession> {
+        // The less urgent kinds can last for days, and any brief lock would be shown with them.
+        if alerts.iter().all(|it| it.kind > AlertKind::Overdue) {
             return Vec::new();
-        };
-        let reading =
-            self.read(move |conn, statements| Box::pin(Db::obstacles(conn, *statements, min_age)));
+        }
+        let slow = alerts.iter().filter(|it| is_slow(it));
+        let threshold = slow.map(|it| facts.threshold(consumer_of(it))).min();
+        let min_age = threshold.map_or(OLD_SNAPSHOT, |it| it.min(OLD_SNAPSHOT));
+        let reading = self.read(move |conn, statements| {
+            Box::pin(Db::blocking_sessions(conn, *statements, min_age))
+        });
         // The role may not be allowed to read the server's views. The alerts hold without them.
-        reading.await.unwrap_or_default()
+        let mut sessions = reading.await.unwrap_or_default();
+        // An old snapshot makes nothing fail.
+        sessions.retain(|it| it.holds_lock || threshold.is_some());
+        sessions
     }
+}
+
+impl fmt::Display for BlockingSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.process {
+            Some(id) => write!(f, "the database session with process id {id}")?,
+            None => f.write_str("a prepared transaction")?,
+        }
+        if let Some(name) = &self.application {
+            write!(f, " (application {name:?})")?;
+        }
+        f.write_str(match self.holds_lock {
+            true => " holds a lock that the inbox waits for",
+            false => " holds an old snapshot",
+        })?;
+        match self.age {
+            Some(age) => write!(f, ", and its transaction began {} ago", span(age)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the cause and the remedy for an overdue row.
+fn describe_row(
+    message: &WaitingDetails,
+    running: &[&ProcessReport],
+    records: &[ConsumerRow],
+    is_locked: bool,
+) -> (String, Option<String>) {
+    let (entry, id) = (&message.entry, message.entry.id);
+    let is_local = message.source == entry.consumer
+        && records
+            .iter()
+            .any(|it| it.name == entry.consumer && it.local_rule().is_some());
+    let (state, remedy) = match (&entry.failure, entry.state) {
+        _ if let Some((state, remedy)) = unmatched(message, running, is_local) => (state, Some(remedy)),
+        (_, WaitingState::Queued) => (
+            "it is the first of its ordering key, but the key has not advanced to it".to_owned(),
+            Some(format!("run `inbox waiting show {id}`")),
+        ),
+        (Some(failure), _) => (
+            format!("last error: {}", excerpt(failure)),
+            (!is_locked).then(|| {
+                format!(
+                    "run `inbox waiting retry {id}` to try again, or `inbox waiting dead-letter {id}` to continue \
+                     without it"
+                )
+            }),
+        ),
+        (None, _) => ("it has recorded no error".to_owned(), None),
+    };
+    let identity = identify(
+        entry.message_id.as_deref(),
+        entry.tenant.as_deref(),
+        handler_of(message, running),
+    );
+    (format!("{identity}; {state}"), remedy)
 }
 
 const fn is_slow(alert: &Alert) -> bool {
@@ -130,35 +165,12 @@ fn handler_of<'r>(message: &WaitingDetails, running: &[&'r ProcessReport]) -> Op
     Some(&handler?.name)
 }
 
-fn describe_obstacle(obstacle: &Obstacle) -> String {
-    let mut text = match obstacle.process {
-        Some(id) => format!("; the database session with process id {id}"),
-        None => "; a prepared transaction".to_owned(),
-    };
-    text.extend(
-        obstacle
-            .application
-            .as_ref()
-            .map(|it| format!(" (application {it:?})")),
-    );
-    text += match obstacle.holds_lock {
-        true => " holds a lock that the inbox waits for",
-        false => " holds an old snapshot",
-    };
-    text.extend(
-        obstacle
-            .age
-            .map(|it| format!(", and its transaction began {} ago", span(it))),
-    );
-    text
-}
-
-/// Describes an overdue message if no running process can lease it.
+/// Returns the cause and the remedy for an overdue message, if no running process can lease it.
 fn unmatched(
     message: &WaitingDetails,
     running: &[&ProcessReport],
     is_local: bool,
-) -> Option<String> {
+) -> Option<(String, String)> {
     let (consumer, source) = (&message.entry.consumer, &message.source);
     let all = running.iter().flat_map(|report| &report.leases);
     let own = Vec::from_iter(all.filter(|it| it.consumer == *consumer));
@@ -169,14 +181,15 @@ fn unmatched(
     let mut types = own.iter().flat_map(|it| &it.types);
     let what = format!(
         "no running handler of `{consumer}` takes its waiting messages from the source `{source}` with the type \
-         {type_name:?}; start a version that does"
+         {type_name:?}"
     );
     if own.is_empty() && !message.steps.is_empty() {
-        return Some(format!(
-            "{what}; message {id} has begun a step that another consumer would repeat, so otherwise check its effects \
-             and run `inbox waiting dead-letter {id}`",
+        let remedy = format!(
+            "start a version that does; message {id} has begun a step that another consumer would repeat, so otherwise \
+             check its effects and run `inbox waiting dead-letter {id}`",
             id = message.entry.id
-        ));
+        );
+        return Some((what, remedy));
     }
     // The messages of the source's other types must stay where they are.
     let of_type = match types.any(|(of, _)| of == source) {
@@ -196,11 +209,12 @@ fn unmatched(
         ),
         false => String::new(),
     };
-    Some(format!(
-        "{what}, or if that handler has moved, run `inbox waiting reassign --consumer {consumer} --source {}{of_type} \
-         {change}`{retiring}",
+    let remedy = format!(
+        "start a version that does, or if that handler has moved, run `inbox waiting reassign --consumer {consumer} \
+         --source {}{of_type} {change}`{retiring}",
         shell_word(source)
-    ))
+    );
+    Some((what, remedy))
 }
 
 /// Quotes text for a command that an operator will paste. A type comes from the producer, and can contain anything.

@@ -8,7 +8,9 @@ use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
 use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats};
-use crate::db::{ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished};
+use crate::db::{
+    BlockingSession, ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished,
+};
 use crate::observe::{Alert, AlertKind, IgnoredMessages};
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::reporter::measure;
@@ -39,6 +41,9 @@ pub struct Status {
     /// The problems that need an operator's attention: those that running processes report, and those in the tables.
     /// Each is listed once, however many processes have it, and the [most urgent](crate::monitor::AlertKind) first.
     pub alerts: Vec<Alert>,
+    /// The database sessions that may have caused those alerts: one that holds a lock, and then one that holds an old
+    /// snapshot. Only PostgreSQL shows them.
+    pub blocking_sessions: Vec<BlockingSession>,
     /// The recorded consumers that no process has reported in the last hour. The lack of alerts says nothing about the
     /// messages that they have not stored.
     ///
@@ -183,8 +188,13 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 .pop()
                 .map(|it| it.written_at),
         };
-        let alerts = self
+        let mut alerts = self
             .alerts(facts, &records, node_alert, &activity.behind)
+            .boxed()
+            .await?;
+        let blocking_sessions = self.blocking_sessions(&alerts, facts).boxed().await;
+        let is_locked = blocking_sessions.iter().any(|it| it.holds_lock);
+        self.explain_overdue(&mut alerts, facts, &records, is_locked)
             .boxed()
             .await?;
         for (name, consumer) in &mut activity.consumers {
@@ -201,6 +211,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         let mut status = Status {
             installation: self.installation_of(&running).await?,
             alerts,
+            blocking_sessions,
             unreported_consumers: records
                 .into_iter()
                 .map(|it| it.name)
@@ -237,9 +248,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 .consumer
                 .as_ref()
                 .and_then(|it| behind.get(it));
-            alert.detail.extend(explanation.map(|it| format!(": {it}")));
+            alert.detail.cause = explanation.cloned();
         }
-        self.explain_overdue(&mut alerts, facts).boxed().await?;
         self.explain_dead_letters(&mut alerts, facts.counts)
             .boxed()
             .await?;

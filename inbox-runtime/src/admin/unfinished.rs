@@ -25,7 +25,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         for (alert, found) in with_tallies(alerts, AlertKind::DeadLetters, &counts.dead_letters) {
             if let Some(failure) = failures.get(&found.example) {
                 let (alike, failure) = (number(found.alike), excerpt(failure));
-                alert.detail += &format!("; largest cause ({alike}): {failure}");
+                alert.detail.cause = Some(format!("largest cause ({alike}): {failure}"));
             }
         }
         Ok(())
@@ -46,12 +46,13 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         for (alert, heads) in with_tallies(alerts, AlertKind::BlockedKeys, &counts.dead_heads) {
             let id = heads.example;
             if let Some(failure) = failures.get(&id) {
-                alert.detail += &format!("; last error of message {id}: {}", excerpt(failure));
+                alert.detail.cause =
+                    Some(format!("last error of message {id}: {}", excerpt(failure)));
             }
-            alert.detail += &format!(
-                "; run `inbox blocked resume {id}` to try again, or `inbox blocked skip {id}` to continue without \
-                 that message"
-            );
+            alert.detail.remedy = Some(format!(
+                "run `inbox blocked resume {id}` to try again, or `inbox blocked skip {id}` to continue without that \
+                 message"
+            ));
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ pub(crate) use self::tasks::{is_busy, is_outage};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout};
 use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};
-use crate::observe::{AlertKind, Clock, FailPointHook, Monitor, Traces};
+use crate::observe::{AlertDetail, AlertKind, Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 use crate::task::timeout;
 
@@ -101,13 +101,14 @@ impl<Db: InboxDatabase> Context<Db> {
     }
 
     fn update_commit_alert(&self) {
-        const DETAIL: &str = "a commit timed out, and the database has confirmed no trial commit since; on PostgreSQL, \
-            `pg_stat_activity` shows what they wait for";
         // Another task's trial may succeed at any time.
         let detail = || {
-            self.session_config
-                .has_stalled_commit()
-                .then(|| DETAIL.to_owned())
+            self.session_config.has_stalled_commit().then(|| {
+                AlertDetail::new(
+                    "a commit timed out, and the database has confirmed no trial commit since",
+                )
+                .remedy("on PostgreSQL, `pg_stat_activity` shows what they wait for")
+            })
         };
         self.monitor
             .alerts()

@@ -29,7 +29,7 @@ use super::tables::steps::{StepState, StepWrite};
 use super::tables::stored::{
     FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows,
 };
-use super::values::obstacle::Obstacle;
+use super::values::blocking_session::BlockingSession;
 use super::worker::commit::{CommitOutcome, CommitRequest};
 use super::worker::durability::{Replication, Server};
 
@@ -155,11 +155,11 @@ pub(crate) trait Storage:
     }
 
     /// Returns a session that blocks the inbox, and one whose snapshot has reached `min_age`, if the server can tell.
-    fn obstacles(
+    fn blocking_sessions(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,
         _min_age: Duration,
-    ) -> impl Future<Output = sqlx::Result<Vec<Obstacle>>> + Send {
+    ) -> impl Future<Output = sqlx::Result<Vec<BlockingSession>>> + Send {
         ready(Ok(Vec::new()))
     }
 

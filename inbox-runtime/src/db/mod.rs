@@ -105,6 +105,7 @@ pub(crate) use tables::stored::{
     WaitingMessage,
 };
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
+pub use values::blocking_session::BlockingSession;
 pub use values::content::Content;
 pub(crate) use values::content::Received;
 pub(crate) use values::dead_letter::INVENTORY;
@@ -113,7 +114,6 @@ pub use values::dead_letter::{
     ExistingEntry, UnknownReason,
 };
 pub use values::failure_text::FailureText;
-pub(crate) use values::obstacle::Obstacle;
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};

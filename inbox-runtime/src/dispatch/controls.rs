@@ -10,7 +10,7 @@ use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, Subject};
+use crate::observe::{AlertDetail, AlertKind, Subject};
 use crate::process::Retry;
 use crate::routing::Route;
 
@@ -31,7 +31,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         if *self.controls.paused.borrow() != paused {
             tracing::warn!(?paused, "an operator has paused or resumed a consumer");
             for name in paused.symmetric_difference(&self.controls.paused.borrow()) {
-                let detail = format!("the consumer `{name}` is paused");
+                let detail = AlertDetail::new(format!("the consumer `{name}` is paused"));
                 let alerts = self.cx.monitor.alerts().about(Subject::consumer(name));
                 alerts.set(AlertKind::Paused, paused.contains(name).then_some(detail));
             }

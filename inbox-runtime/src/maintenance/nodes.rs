@@ -12,7 +12,7 @@ use crate::connection::{read, with_timeout};
 use crate::context::Context;
 use crate::db::InboxDatabase;
 use crate::log_limit::log_limited;
-use crate::observe::AlertKind;
+use crate::observe::{AlertDetail, AlertKind};
 
 /// The time between probes in a process that writes no reports.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,12 +24,17 @@ const PROBE_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) async fn outage<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
-) -> sqlx::Result<Option<String>> {
+) -> sqlx::Result<Option<AlertDetail>> {
     if !Db::has_nodes(statements) {
         return Ok(None);
     }
     let probing = read(pool, statements, |conn, _| Box::pin(Db::node_outage(conn)));
-    with_timeout(PROBE_LIMIT, "probing the database's nodes", probing).await
+    let symptom = with_timeout(PROBE_LIMIT, "probing the database's nodes", probing).await?;
+    Ok(symptom.map(|symptom| {
+        AlertDetail::new(symptom)
+            .cause("messages that need it wait, and can stall other tenants")
+            .remedy("restart the node, or promote its standby and run `citus_update_node`")
+    }))
 }
 
 /// Keeps the alert up to date until shutdown.

@@ -6,7 +6,7 @@ use sqlx::Pool;
 
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, read, with_timeout};
 use crate::db::{Coverage, Expiry, InboxDatabase};
-use crate::observe::AlertKind;
+use crate::observe::{AlertDetail, AlertKind};
 use crate::wording::{format_duration, list};
 
 /// How far ahead an inbox creates partitions.
@@ -50,7 +50,7 @@ pub(crate) async fn problems<Db: InboxDatabase>(
     pool: &Pool<Db>,
     statements: &Db::Statements,
     consumer: &str,
-) -> sqlx::Result<[(AlertKind, Option<String>); 2]> {
+) -> sqlx::Result<[(AlertKind, Option<AlertDetail>); 2]> {
     let Coverage {
         existing,
         lost,
@@ -59,28 +59,29 @@ pub(crate) async fn problems<Db: InboxDatabase>(
     let soon = SystemTime::now() + MIN_AHEAD;
     // Detached partitions come first, because after an accepted loss they look as if the purge were dropping them.
     let missing = if !detached.is_empty() {
-        Some(format!(
-            "partitions with claims of `{consumer}` were detached, so their messages wait; attach {} again",
-            list(detached.iter().map(String::as_str))
-        ))
+        let symptom =
+            format!("partitions with claims of `{consumer}` were detached, so their messages wait");
+        let names = list(detached.iter().map(String::as_str));
+        Some(AlertDetail::new(symptom).remedy(format!("attach {names} again")))
     } else if !lost.is_empty() {
         // A dump attaches a partition before it loads the rows, and copies would win their claims in between.
-        Some(format!(
-            "partitions with claims of `{consumer}` were removed, so their messages wait; do not recreate them or add \
-             a default partition, but either stop the consumer's processes and restore them from a backup, or run \
-             `inbox partitions accept-loss {consumer}`"
-        ))
+        let symptom =
+            format!("partitions with claims of `{consumer}` were removed, so their messages wait");
+        Some(AlertDetail::new(symptom).remedy(format!(
+            "do not recreate them or add a default partition, but either stop the consumer's processes and restore \
+             them from a backup, or run `inbox partitions accept-loss {consumer}`"
+        )))
     } else {
         None
     };
     // Lost partitions are never created again, so the remedy below would not help with them.
     let end = existing.end().max(lost.end());
     let running_out = end.is_some_and(|end| end < soon).then(|| {
-        format!(
-            "the partitions of `{consumer}` reach less than {} ahead, and later messages will wait; run \
-             `inbox partitions create` as the owner of the tables",
-            format_duration(MIN_AHEAD)
-        )
+        let ahead = format_duration(MIN_AHEAD);
+        AlertDetail::new(format!(
+            "the partitions of `{consumer}` reach less than {ahead} ahead, and later messages will wait"
+        ))
+        .remedy("run `inbox partitions create` as the owner of the tables")
     });
     Ok([
         (AlertKind::PartitionsMissing, missing),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::activity::ActivityTracker;
-use super::alerts::{AlertKind, Alerts};
+use super::alerts::{AlertDetail, AlertKind, Alerts};
 use super::event::Event;
 use super::failing::Failures;
 use super::held::HeldMessages;
@@ -29,13 +29,25 @@ const SETBACK_GRACE: Duration = Duration::from_mins(1);
 /// messages since. This is three times the default for the longest retry delay.
 const STREAK_LIFETIME: Duration = Duration::from_mins(15);
 
-const IS_STALLED: &str = "got no confirmation of its last ten commits";
-const IS_HELD: &str = "is held to keep its order, until a failing transform succeeds or reaches its `max_hold`; to \
-    dead-letter the message now, run `inbox consumers close-breaker CONSUMER`";
-const HANDLER_IS_OPEN: &str =
-    "has an open circuit breaker: every recent message failed permanently";
-const SOURCE_IS_OPEN: &str =
-    "has an open circuit breaker: its messages match no handler, or its transform keeps failing";
+/// The symptom of an alert after the name of its subject, and its cause and remedy.
+type Wording = (&'static str, Option<&'static str>, Option<&'static str>);
+
+const IS_STALLED: Wording = ("got no confirmation of its last ten commits", None, None);
+const IS_HELD: Wording = (
+    "is held to keep its order",
+    Some("it waits until a failing transform succeeds or reaches its `max_hold`"),
+    Some("to dead-letter the message now, run `inbox consumers close-breaker CONSUMER`"),
+);
+const HANDLER_IS_OPEN: Wording = (
+    "has an open circuit breaker",
+    Some("every recent message failed permanently"),
+    None,
+);
+const SOURCE_IS_OPEN: Wording = (
+    "has an open circuit breaker",
+    Some("its messages match no handler, or its transform keeps failing"),
+    None,
+);
 
 /// Counts of message outcomes in this process since the inbox was built.
 ///
@@ -154,12 +166,12 @@ impl Counters {
     /// Creates the counters for the subject of `alerts`.
     pub(crate) fn new(alerts: Alerts) -> Self {
         let consumer = alerts.subject().consumer.as_deref();
-        let level = |kind, threshold, state| Level {
+        let level = |kind, threshold, wording| Level {
             count: AtomicU32::new(0),
             threshold,
             alerts: alerts.clone(),
             kind,
-            state,
+            wording,
             lifetime: None,
         };
         let is_open = match consumer {
@@ -251,7 +263,10 @@ impl Counters {
             // The rest of a source's messages reach handlers, whose successes are not counted here.
             let evidence = subject.consumer.as_ref().and(self.failures.evidence())?;
             let (handler, error) = (subject.describe(), self.last_error());
-            Some(format!("{handler} is failing: {evidence}{error}"))
+            Some(
+                AlertDetail::new(format!("{handler} is failing"))
+                    .cause(format!("{evidence}{error}")),
+            )
         };
         self.alerts
             .set_with(AlertKind::Failing, Some(lifetime), detail);
@@ -304,8 +319,7 @@ pub(crate) struct Level {
     threshold: u32,
     alerts: Alerts,
     kind: AlertKind,
-    /// The alert's detail, after the name of its subject.
-    state: &'static str,
+    wording: Wording,
     /// How long the alert lasts after an increment, if the count may never come down.
     lifetime: Option<Duration>,
 }
@@ -332,7 +346,11 @@ impl Level {
 
     /// Adds the latest error to the alert, if it is raised.
     pub(crate) fn explain(&self, error: &str) {
-        let detail = || Some(format!("{}; last error: {error}", self.detail()?));
+        let detail = || {
+            let mut detail = self.detail()?;
+            let known = detail.cause.take().map(|cause| cause + "; ");
+            Some(detail.cause(format!("{}last error: {error}", known.unwrap_or_default())))
+        };
         self.alerts.set_with(self.kind, self.lifetime, detail);
     }
 
@@ -341,9 +359,14 @@ impl Level {
             .set_with(self.kind, self.lifetime, || self.detail());
     }
 
-    fn detail(&self) -> Option<String> {
+    fn detail(&self) -> Option<AlertDetail> {
         let is_reached = self.count.load(Relaxed) >= self.threshold;
-        is_reached.then(|| format!("{} {}", self.alerts.subject().describe(), self.state))
+        let (state, cause, remedy) = self.wording;
+        is_reached.then(|| AlertDetail {
+            symptom: format!("{} {state}", self.alerts.subject().describe()),
+            cause: cause.map(str::to_owned),
+            remedy: remedy.map(str::to_owned),
+        })
     }
 }
 

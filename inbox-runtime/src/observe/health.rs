@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::alerts::{Alert, AlertKind, Alerts, Subject};
+use super::alerts::{Alert, AlertDetail, AlertKind, Alerts, Subject};
 use crate::db::FailureText;
 
 /// A snapshot of an inbox's health. Returned by [`Monitor::health`](crate::monitor::Monitor::health).
@@ -98,7 +98,7 @@ pub enum Condition {
 #[derive(Debug, Default)]
 pub(crate) struct ConditionTracker {
     last: Mutex<LastResult>,
-    /// The alert to raise while the server is down, and the beginning of its detail.
+    /// The alert to raise while the server is down, and its symptom.
     alert: Option<(Alerts, AlertKind, String)>,
 }
 
@@ -153,7 +153,7 @@ impl ConditionTracker {
         };
         let error = FailureText::of_error(error).as_str().to_owned();
         if let Some((alerts, kind, problem)) = &self.alert {
-            alerts.set(*kind, Some(format!("{problem}: {error}")));
+            alerts.set(*kind, Some(AlertDetail::new(problem).cause(&error)));
         }
         *seen = LastResult::Down {
             since,

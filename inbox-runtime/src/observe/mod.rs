@@ -20,7 +20,7 @@ mod trace;
 
 pub use activity::LastError;
 pub(crate) use activity::{Activity, Workers};
-pub use alerts::{Alert, AlertKind, LOG_FILTER, Subject};
+pub use alerts::{Alert, AlertDetail, AlertKind, LOG_FILTER, Subject};
 pub(crate) use alerts::{Alerts, TaskHealth, log_alerts, stale_verdict};
 pub(crate) use backlog::BacklogTracker;
 pub(crate) use clock::Clock;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use super::alerts::{AlertKind, Alerts};
+use super::alerts::{AlertDetail, AlertKind, Alerts};
 use super::health::{Condition, ConditionTracker};
 use super::metrics::{Counter, sent_messages};
 use crate::db::{FailureText, OutboxSize};
@@ -110,16 +110,21 @@ impl RelayTracker {
 /// Returns each kind of alert about the outbox, with its detail if it applies. `causes` has what is known about each.
 pub(crate) fn outbox_problems(
     size: OutboxSize,
-    causes: [Option<String>; 2],
-) -> [(AlertKind, Option<String>); 2] {
-    let [of_dead, of_lag] =
-        causes.map(|cause| cause.unwrap_or_else(|| "see `inbox outbox list`".to_owned()));
+    [of_dead, of_lag]: [Option<String>; 2],
+) -> [(AlertKind, Option<AlertDetail>); 2] {
+    let detail = |symptom, cause| AlertDetail {
+        cause,
+        ..AlertDetail::new(symptom).remedy("run `inbox outbox list`")
+    };
     let dead = (size.dead > 0).then(|| {
         let count = count_of(size.dead, "dead letter");
-        format!("the outbox has {count} to retry or discard; {of_dead}")
+        detail(
+            format!("the outbox has {count} to retry or discard"),
+            of_dead,
+        )
     });
-    let behind =
-        (size.lag >= MAX_LAG).then(|| format!("the outbox is {} behind; {of_lag}", span(size.lag)));
+    let behind = (size.lag >= MAX_LAG)
+        .then(|| detail(format!("the outbox is {} behind", span(size.lag)), of_lag));
     [
         (AlertKind::OutboxDeadLetters, dead),
         (AlertKind::OutboxBehind, behind),

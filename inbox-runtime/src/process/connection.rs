@@ -20,7 +20,7 @@ use crate::context::{Context, SessionPurpose, Slot};
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
 };
-use crate::observe::AlertKind;
+use crate::observe::{AlertDetail, AlertKind};
 
 /// How long a task still waits for a slot after the shutdown timeout, to record that its attempt has ended.
 const WAIT_AFTER_ABORT: Duration = Duration::from_secs(5);
@@ -228,10 +228,11 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
             }
             ErrorClass::Outage | ErrorClass::Connection => infrastructure("the claim", &error),
             _ if Db::is_missing_partition(&error) => {
-                let what = "a partition of claims is missing; if this lasts and `inbox status` shows no cause, end long \
-                    transactions, and run `inbox partitions create` and `inbox purge --consumer NAME` as the \
-                    owner of the tables";
-                alerts.report_fault(AlertKind::ClaimWithoutPartition, what, text.as_str());
+                let detail = AlertDetail::new("a partition of claims is missing").remedy(
+                    "if this lasts and `inbox status` shows no cause, end long transactions, and run \
+                     `inbox partitions create` and `inbox purge --consumer NAME` as the owner of the tables",
+                );
+                alerts.report(AlertKind::ClaimWithoutPartition, detail, text.as_str());
                 self.roll_back(session).await;
                 Retry::INFRASTRUCTURE
             }

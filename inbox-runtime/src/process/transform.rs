@@ -11,7 +11,7 @@ use crate::backoff;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received};
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, Subject};
+use crate::observe::{AlertDetail, AlertKind, Subject};
 use crate::settings::Format;
 
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -78,7 +78,10 @@ impl TransformError {
             error = why,
             "the transform failed; the message will be retried"
         );
-        let detail = format!("a message is waiting for the transform of source `{source}`: {why}");
+        let detail = AlertDetail::new(format!(
+            "a message is waiting for the transform of source `{source}`"
+        ))
+        .cause(why);
         let alerts = cx.monitor.alerts().about(Subject::source(source));
         alerts.raise_fault(AlertKind::TransformFailed, detail);
         let grown = backoff::grown(waited.unwrap_or_default());

@@ -16,7 +16,7 @@ use crate::context::Context;
 use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
 use crate::log_limit::log_limited;
 use crate::maintenance::partitions;
-use crate::observe::{AlertKind, Monitor, Subject};
+use crate::observe::{AlertDetail, AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
 use crate::wording::format_duration;
 
@@ -153,20 +153,23 @@ impl ConsumerRecords {
         let untimed = self.untimed(rows);
         match untimed.is_empty() {
             true => Ok(()),
-            false => Err(NotRegistered::Untimed(untimed.into_values().collect())),
+            false => Err(NotRegistered::Untimed(
+                untimed.values().map(ToString::to_string).collect(),
+            )),
         }
     }
 
     /// Describes each partitioned consumer whose messages this process would identify without a creation time.
-    fn untimed<'s>(&'s self, rows: &'s [ConsumerRow]) -> IndexMap<&'s String, String> {
+    fn untimed<'s>(&'s self, rows: &'s [ConsumerRow]) -> IndexMap<&'s String, AlertDetail> {
         let untimed = self
             .partitioned(rows)
             .filter(|(_, declared)| !declared.has_created_at && !declared.id_rules.is_empty());
         let describe = |name| {
-            format!(
-                "the claims of consumer `{name}` are partitioned by creation time, so a handler without `created_at` \
-                 would miss them and apply messages twice; add the `created_at` that `inbox consumers list` shows"
-            )
+            AlertDetail::new(format!(
+                "the claims of consumer `{name}` are partitioned by creation time"
+            ))
+            .cause("a handler without `created_at` would miss them and apply messages twice")
+            .remedy("add the `created_at` that `inbox consumers list` shows")
         };
         untimed.map(|(name, _)| (name, describe(name))).collect()
     }
@@ -369,7 +372,7 @@ fn warn_if_longer(owner: &Owner, setting: &str, own: Option<Duration>, recorded:
 }
 
 /// Logs and raises an alert about a consumer, or clears it if there is no detail.
-fn update_alert(monitor: &Monitor, consumer: &str, kind: AlertKind, detail: Option<String>) {
+fn update_alert(monitor: &Monitor, consumer: &str, kind: AlertKind, detail: Option<AlertDetail>) {
     let alerts = monitor.alerts().about(Subject::consumer(consumer));
     match detail {
         Some(detail) => {

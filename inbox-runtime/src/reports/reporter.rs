@@ -29,7 +29,7 @@ use crate::db::{
 use crate::log_limit::log_limited;
 use crate::maintenance::turn::{Turn, take_turn, write_reports};
 use crate::observe::{
-    AlertKind, Condition, HAS_METRICS, Subject, record_counts, record_table_stats,
+    AlertDetail, AlertKind, Condition, HAS_METRICS, Subject, record_counts, record_table_stats,
 };
 use crate::process::Registered;
 use crate::task::timeout;
@@ -399,7 +399,9 @@ impl<Db: InboxDatabase> Reporter<Db> {
     fn update_gap_alerts(&self, mut gaps: IndexMap<String, (SystemTime, String)>) {
         for (source, _) in &self.cx.monitor.health().sources {
             let alerts = self.cx.monitor.alerts().about(Subject::source(source));
-            let detail = gaps.swap_remove(source).map(|(_, detail)| detail);
+            let detail = gaps
+                .swap_remove(source)
+                .map(|(_, description)| AlertDetail::of_gap(source, &description));
             alerts.set(AlertKind::MessagesMissed, detail);
         }
     }

@@ -9,7 +9,7 @@ use sqlx::Pool;
 use crate::connection::{Checkout, STATEMENT_LIMIT, is_full, with_timeout};
 use crate::context::Context;
 use crate::db::InboxDatabase;
-use crate::observe::AlertKind;
+use crate::observe::{AlertDetail, AlertKind};
 use crate::task::timeout;
 
 /// How long a report waits for the pool. It must be written before its process counts as silent.
@@ -26,11 +26,12 @@ pub(super) async fn connect_if_exhausted<Db: InboxDatabase>(
     };
     // A pool also looks full while its tasks try to reach a server that is down. A new connection rules that out.
     let detail = matches!(spare, Ok(Some(_))).then(|| {
-        format!(
-            "the pool has no free connection (its maximum is {}), although the database accepts new ones; find the \
-             code that holds them, or give the inbox its own pool",
-            cx.pool.options().get_max_connections()
-        )
+        let size = cx.pool.options().get_max_connections();
+        AlertDetail::new("the pool has no free connection")
+            .cause(format!(
+                "its maximum is {size}, and the database accepts new ones"
+            ))
+            .remedy("find the code that holds them, or give the inbox its own pool")
     });
     cx.monitor.alerts().set(AlertKind::PoolExhausted, detail);
     spare

@@ -12,7 +12,7 @@ use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received, ReportRows, StatisticsRows};
 use crate::log_limit::log_limited;
-use crate::observe::{AlertKind, SourceTracker, Subject, TaskHealth};
+use crate::observe::{AlertDetail, AlertKind, SourceTracker, Subject, TaskHealth};
 use crate::routing::Route;
 
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -134,16 +134,15 @@ async fn is_missed<Db: InboxDatabase>(
 
 /// Records a gap and raises its alert, unless a process has done so before. Retries until the shutdown.
 async fn raise_alert<Db: InboxDatabase>(cx: &Context<Db>, source: &str, gap: &Gap) {
-    let detail = format!(
-        "the source `{source}` has missed messages: {}; then run `inbox clear-missed {source}`",
-        gap.description
-    );
+    let detail = AlertDetail::of_gap(source, &gap.description);
     for tries in 1..u32::MAX {
-        let recording = record(cx, source, gap, &detail);
+        let recording = record(cx, source, gap);
         match with_timeout(STATEMENT_LIMIT, "recording a gap", recording).await {
             Ok(false) => return,
             Ok(true) => break,
-            Err(error) => log_limited!(warn, source, %error, detail, "an alert cannot be recorded"),
+            Err(error) => {
+                log_limited!(warn, source, %error, %detail, "an alert cannot be recorded")
+            }
         }
         if cx.sleep(backoff::reconnect(tries)).await.is_none() {
             break;
@@ -158,13 +157,12 @@ async fn record<Db: InboxDatabase>(
     cx: &Context<Db>,
     source: &str,
     gap: &Gap,
-    detail: &str,
 ) -> sqlx::Result<bool> {
     let statements = cx.session_config.statements();
     let connecting = Checkout::new(&cx.pool, statements);
     let (_turn, mut conn) = cx.write_permit_with(connecting).await?;
     let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-    let is_new = rows.add_gap(source, gap, detail).await?;
+    let is_new = rows.add_gap(source, gap).await?;
     conn.finish().await?;
     Ok(is_new)
 }

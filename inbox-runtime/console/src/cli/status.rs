@@ -57,20 +57,15 @@ impl Overview {
     }
 }
 
-/// Returns the command that shows more about an alert.
+/// Returns the command that shows more about an alert without a remedy.
 fn command_for(alert: &Alert, status: &Status) -> Option<String> {
-    use AlertKind as K;
-    let command = match (alert.kind, &alert.subject.consumer) {
-        (K::OutboxDeadLetters | K::OutboxBehind | K::RelayFailed, _) => "outbox list",
-        (K::MessageBlocking, _) => "waiting list",
+    match (alert.kind, &alert.subject.consumer) {
+        (AlertKind::RelayFailed, _) => Some("outbox list".to_owned()),
         (_, Some(name)) if !name.is_empty() && status.consumers.contains_key(name) => {
-            return Some(format!("consumers show {}", line(name)));
+            Some(format!("consumers show {}", line(name)))
         }
-        (K::DeadLetters, _) => "dead-letters causes",
-        (K::BlockedKeys, _) => "blocked list",
-        _ => return None,
-    };
-    Some(command.to_owned())
+        _ => None,
+    }
 }
 
 pub(super) async fn show_consumer<Db: InboxDatabase>(
@@ -120,6 +115,7 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
 
     output.value("installation", status.installation);
     output.value("alerts", status.alerts);
+    output.value("blocking_sessions", status.blocking_sessions);
     output.value("last_hour", consumer.last_hour());
     output.value("consumer", consumer);
     output.value("record", settings);
@@ -170,15 +166,24 @@ fn heading(status: &Status, when_none: &str, command: impl Fn(&Alert) -> Option<
     for alert in &status.alerts {
         let mut text = format::alert_title(alert);
         text.extend(format::alert_age(alert).map(|age| format!(" ({age})")));
-        text.extend(command(alert).map(|it| format!(", see `inbox {it}`")));
+        text.extend(format::alert_processes(alert).map(|it| format!(", {it}")));
+        text.extend(
+            command(alert)
+                .filter(|_| alert.detail.remedy.is_none())
+                .map(|it| format!(", see `inbox {it}`")),
+        );
         if alert != worst {
-            text += &format!("\n{}", line(&alert.to_string()));
+            text.extend(
+                format::alert_lines(alert)
+                    .iter()
+                    .map(|it| format!("\n{it}")),
+            );
         }
         alerts.add_row(["-".to_owned(), text]);
     }
-    // A script gets it as one line.
+    // A script gets each part as one line.
     let mut headline = grid(terminal_width());
-    headline.add_row([format::headline(worst)]);
+    headline.add_row([format::headlines(worst, status).join("\n")]);
     headline
         .column_iter_mut()
         .for_each(|it| _ = it.set_padding((0, 0)));

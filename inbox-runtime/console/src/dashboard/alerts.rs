@@ -8,7 +8,7 @@ use maud::{Markup, html};
 
 use super::components::{button_for, with_code};
 use super::request::{PageRequest, Params};
-use crate::format::{alert_age, alert_title, line, timestamp};
+use crate::format::{alert_age, alert_lines, alert_processes, alert_title, timestamp};
 
 /// Keeps a problem that affects every consumer from pushing the others off the screen.
 const MAX_OF_A_KIND: usize = 3;
@@ -150,7 +150,8 @@ fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert, is_headline: 
                 (alert_title(alert))
             }
             div.note {
-                @if is_headline { (line(&alert.processes.join(", "))) } @else { (with_code(&line(&alert.to_string()))) }
+                @if !is_headline { @for text in alert_lines(alert) { div { (with_code(&text)) } } }
+                @if let Some(processes) = alert_processes(alert) { div { "Reported " (processes) } }
                 @if alert.kind == AlertKind::MessagesMissed {
                     (button_for(request, "Clear…", "clear-missed", alert.subject.source.as_deref()))
                 }

@@ -11,7 +11,7 @@ use super::components::{section, section_if_any, table, with_code};
 use super::frame::is_in_use;
 use super::request::{PageError, PageRequest, Params};
 use super::sparkline::{legend, sparkline};
-use crate::format::{counts_age, headline, lack_of_evidence, line};
+use crate::format::{counts_age, headlines, lack_of_evidence, line};
 use crate::table::Cell;
 use crate::tables;
 
@@ -34,7 +34,11 @@ pub(super) async fn overview<Db: InboxDatabase>(
             (None, None) => h1.banner.good { "Nothing needs attention" },
             (None, Some(text)) => h1.banner { (with_code(&text)) },
             (Some(worst), _) => {
-                h1.banner.bad { (with_code(&headline(worst))) }
+                div.banner.bad {
+                    @for (position, text) in headlines(worst, status).iter().enumerate() {
+                        @if position == 0 { h1 { (with_code(text)) } } @else { p { (with_code(text)) } }
+                    }
+                }
                 (below_headline(request, status))
             }
         }

@@ -51,7 +51,7 @@ async fn until_alerts<Db: Served>(pool: &Pool<Db>, count: usize, text: &str) {
         let alerts = admin.status().await.unwrap().alerts;
         alerts
             .iter()
-            .filter(|alert| alert.detail.contains(text))
+            .filter(|alert| alert.detail.to_string().contains(text))
             .count()
             == count
     })
@@ -502,4 +502,72 @@ async fn the_headline_is_green_only_with_evidence_and_has_nothing_red_below_it()
     );
     assert!(!overview().await.contains("banner good"));
     tokio::join!(running.stop(), unseen.stop());
+}
+
+#[inbox_handler(consumer = "billing", timeout = "300ms")]
+async fn update_accounts(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+    sqlx::query("UPDATE accounts SET balance = 0")
+        .execute(tx)
+        .await
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_lines_name_what_is_stuck_the_session_behind_a_blocked_migration_and_the_remedy()
+{
+    let sandbox = Postgres::fresh(12).await;
+    let mut report = sandbox.pool.begin().await.unwrap();
+    let reading = "SELECT pg_backend_pid() FROM accounts LIMIT 1";
+    let holder: i32 = sqlx::query_scalar(reading)
+        .fetch_one(&mut *report)
+        .await
+        .unwrap();
+    let pool = sandbox.pool.clone();
+    let migration = tokio::spawn(async move {
+        sqlx::query("ALTER TABLE accounts ADD note text")
+            .execute(&pool)
+            .await
+    });
+    sandbox
+        .until_count(
+            1,
+            "pg_locks WHERE relation = 'accounts'::regclass AND NOT granted",
+        )
+        .await;
+    let billing = builder(&sandbox.pool).source("orders", sandbox.broker.queue("orders"));
+    let billing = billing
+        .behind_threshold(Duration::from_secs(1))
+        .fast_retries();
+    let running = billing.register(update_accounts::handler()).start().await;
+    (0..20).for_each(|n| sandbox.publish(order(&format!("m-{n}"))));
+
+    let (url, page) = (&url_of(&sandbox), serve(&sandbox.pool).await);
+    let (named, remedy) = (
+        format!("process id {holder} holds a lock"),
+        format!("pg_terminate_backend({holder})"),
+    );
+    until_listed(&sandbox, 1, AlertKind::Failing).await;
+    until_listed(&sandbox, 1, AlertKind::Overdue).await;
+    // The lock is seen only while an attempt waits for it.
+    eventually("the CLI names the session", || async {
+        let text = inbox(url, "status", 1).await;
+        let lines = Vec::from_iter(text.lines().take(3));
+        println!("{text}");
+        lines[0].ends_with("`billing` is failing")
+            && lines[1].contains(&named)
+            && lines[2].contains(&remedy)
+            && text.matches(&named).count() == 1
+    })
+    .await;
+    eventually("the dashboard names the session", || async {
+        let response = Client::default().get(&page).await;
+        let after_headline = response.text().split_once("is failing</h1>").map(|it| it.1);
+        after_headline.is_some_and(|it| {
+            it.starts_with("<p>The database session") && it.matches(&named).count() == 1
+        })
+    })
+    .await;
+    report.commit().await.unwrap();
+    migration.await.unwrap().unwrap();
+    running.stop().await;
 }

@@ -305,7 +305,7 @@ mod slow {
             .until_count(1, "inbox_outbox WHERE status = 'sent'")
             .await;
 
-        let gap = json!({ "name": "reader", "source": "orders", "end": 3, "detail": "3 messages were lost" });
+        let gap = json!({ "name": "reader", "source": "orders", "end": 3, "description": "3 messages were lost" });
         let columns = "kind, name, report, written_at, expires_at";
         sandbox.run(&format!("INSERT INTO inbox_reports ({columns}) VALUES ('gap', 'reader', '{gap}', now(), now())")).await;
         browser.go(&url).await;

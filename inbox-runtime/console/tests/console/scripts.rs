@@ -176,17 +176,14 @@ async fn two_commands_of_100_columns_explain_a_stuck_key() {
         "{status}"
     );
     assert!(status.contains("blocked keys: invoices (for "), "{status}");
-    assert!(
-        status.contains("), see `inbox consumers show invoices`"),
-        "{status}"
-    );
-    assert!(status.contains("see `inbox outbox list`"), "{status}");
+    assert!(status.contains("\nRun `inbox blocked resume "), "{status}");
+    assert!(status.contains("Run `inbox outbox list`"), "{status}");
     assert!(!status.contains("Audit log"), "{status}");
 
     let page = inbox(url, "consumers show invoices", 0).await;
     assert!(page.contains("bad-2") && page.contains("closed"), "{page}");
     assert!(!page.contains("dead letters: billing"), "{page}");
-    for line in status.lines().skip(2).chain(page.lines().skip(2)) {
+    for line in status.lines().skip(4).chain(page.lines().skip(4)) {
         assert!(line.chars().count() <= 100, "{line}");
     }
     inbox(url, "consumers show nobody", 2).await;

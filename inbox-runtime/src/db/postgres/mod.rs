@@ -13,6 +13,7 @@
 //! Behind a transaction pooler, nothing may outlive a transaction. The worker's settings then follow each BEGIN as
 //! SET LOCAL, and each EXECUTE is replaced with its SQL (`prepared.rs`).
 
+mod blocking_sessions;
 mod citus;
 mod claim;
 mod commit;
@@ -22,7 +23,6 @@ mod inspect;
 mod interrupt;
 mod literals;
 mod migrate;
-mod obstacles;
 mod partitions;
 mod pipeline;
 mod pooler;
@@ -43,7 +43,7 @@ use inbox_core::schema::Tables;
 use sqlx::{PgConnection, PgPool, Postgres};
 
 use self::citus::{nodes, objects};
-use super::values::obstacle::Obstacle;
+use super::values::blocking_session::BlockingSession;
 use crate::db::database::{Backend, InboxDatabase, Storage};
 use crate::db::driver::begin::Begin;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
@@ -107,12 +107,12 @@ impl Storage for Postgres {
         nodes::outage(conn).await
     }
 
-    async fn obstacles(
+    async fn blocking_sessions(
         conn: &mut PgConnection,
         statements: &dialect::Statements,
         min_age: Duration,
-    ) -> sqlx::Result<Vec<Obstacle>> {
-        obstacles::find(conn, statements, min_age).await
+    ) -> sqlx::Result<Vec<BlockingSession>> {
+        blocking_sessions::find(conn, statements, min_age).await
     }
 
     /// An INSERT locks the table before it takes an id. A prepared transaction has no process, and changes its name.

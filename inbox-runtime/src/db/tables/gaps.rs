@@ -19,7 +19,7 @@ struct Found {
     name: String,
     source: String,
     end: i64,
-    detail: String,
+    description: String,
 }
 
 impl Found {
@@ -40,18 +40,13 @@ impl Report for Cleared {
 }
 
 impl<Db: Dialect> ReportRows<'_, Db> {
-    /// Records a gap with the detail of its alert. Returns `false` if it was already known.
-    pub(crate) async fn add_gap(
-        &mut self,
-        source: &str,
-        gap: &Gap,
-        detail: &str,
-    ) -> sqlx::Result<bool> {
+    /// Records a gap. Returns `false` if it was already known.
+    pub(crate) async fn add_gap(&mut self, source: &str, gap: &Gap) -> sqlx::Result<bool> {
         let found = Found {
             name: Hex(&Sha256::digest(format!("{source}\0{}", gap.reader))).to_string(),
             source: source.to_owned(),
             end: gap.end,
-            detail: detail.to_owned(),
+            description: gap.description.clone(),
         };
         let known = self.all::<Found>(u32::MAX).await?;
         let is_new = !known.iter().any(|row| row.report.is_same_loss(&found));
@@ -61,7 +56,7 @@ impl<Db: Dialect> ReportRows<'_, Db> {
         Ok(is_new)
     }
 
-    /// Returns when each source's first open gap was found, and the detail of its latest one.
+    /// Returns when each source's first open gap was found, and the description of its latest one.
     pub(crate) async fn gap_alerts(
         &mut self,
     ) -> sqlx::Result<IndexMap<String, (SystemTime, String)>> {
@@ -70,7 +65,7 @@ impl<Db: Dialect> ReportRows<'_, Db> {
         for Timestamped { report, written_at } in self.open_gaps().await? {
             let (since, _) = alerts
                 .entry(report.source)
-                .or_insert((written_at, report.detail));
+                .or_insert((written_at, report.description));
             *since = written_at;
         }
         Ok(alerts)

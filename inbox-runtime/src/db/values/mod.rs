@@ -1,11 +1,11 @@
 //! The values that several tables store. Nothing here sends a statement.
 
 pub(super) mod age;
+pub(super) mod blocking_session;
 pub(super) mod content;
 pub(super) mod dead_letter;
 pub(super) mod failure_text;
 pub(super) mod letter_status;
-pub(super) mod obstacle;
 pub(super) mod owner;
 pub(super) mod periods;
 pub(super) mod row_id;

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
 use super::alert::{Alert, AlertKind, Subject};
+use super::detail::AlertDetail;
 use crate::log_limit::log_limited;
 
 /// How long a fault's alert lasts. A persistent fault recurs within this time.
@@ -18,7 +19,7 @@ type Entries = BTreeMap<(AlertKind, Arc<Subject>), Entry>;
 #[derive(Debug)]
 struct Entry {
     since: SystemTime,
-    detail: String,
+    detail: AlertDetail,
     expires_at: Option<Instant>,
 }
 
@@ -49,7 +50,7 @@ impl Alerts {
     }
 
     /// Raises an alert until it is cleared, or clears it if there is no detail.
-    pub(crate) fn set(&self, kind: AlertKind, detail: Option<String>) {
+    pub(crate) fn set(&self, kind: AlertKind, detail: Option<AlertDetail>) {
         self.set_with(kind, None, || detail);
     }
 
@@ -59,7 +60,7 @@ impl Alerts {
         &self,
         kind: AlertKind,
         lifetime: Option<Duration>,
-        detail: impl FnOnce() -> Option<String>,
+        detail: impl FnOnce() -> Option<AlertDetail>,
     ) {
         let expires_at = lifetime.map(|time| Instant::now() + time);
         let mut entries = self.lock();
@@ -70,24 +71,29 @@ impl Alerts {
     }
 
     /// Raises an alert that clears after `lifetime`, unless it is raised again.
-    pub(crate) fn raise_for(&self, kind: AlertKind, detail: String, lifetime: Duration) {
+    pub(crate) fn raise_for(&self, kind: AlertKind, detail: AlertDetail, lifetime: Duration) {
         self.set_with(kind, Some(lifetime), || Some(detail));
     }
 
     /// Raises the alert for a fault, which lasts while the fault recurs.
-    pub(crate) fn raise_fault(&self, kind: AlertKind, detail: String) {
+    pub(crate) fn raise_fault(&self, kind: AlertKind, detail: AlertDetail) {
         self.raise_for(kind, detail, FAULT_LIFETIME);
     }
 
     /// Logs a fault that an operator must fix, and raises its alert.
     pub(crate) fn report_fault(&self, kind: AlertKind, what: &str, error: &str) {
+        self.report(kind, AlertDetail::new(what), error);
+    }
+
+    /// Like [`report_fault`](Self::report_fault), for a detail that has a remedy.
+    pub(crate) fn report(&self, kind: AlertKind, detail: AlertDetail, error: &str) {
         log_limited!(
             error,
-            (self.key(kind), what),
+            (self.key(kind), &detail.symptom),
             error,
-            "{what}; the message will be retried"
+            "{detail}; the message will be retried"
         );
-        self.raise_fault(kind, format!("{what}: {error}"));
+        self.raise_fault(kind, detail.cause(error));
     }
 
     /// Returns the active alerts of all subjects.
@@ -110,7 +116,7 @@ impl Alerts {
         &self,
         entries: &mut Entries,
         kind: AlertKind,
-        detail: String,
+        detail: AlertDetail,
         expires_at: Option<Instant>,
     ) {
         let key = self.key(kind);
@@ -148,10 +154,11 @@ mod tests {
     async fn each_fault_lasts_and_keeps_its_start_only_while_it_recurs() {
         let billing = Alerts::default().about(Subject::consumer("billing"));
         let mail = billing.about(Subject::consumer("mail"));
-        let details = || Vec::from_iter(billing.all().into_iter().map(|alert| alert.detail));
-        billing.raise_fault(NotStored, "first".to_owned());
-        mail.raise_fault(NotStored, "other subject".to_owned());
-        billing.raise_fault(SchemaMismatch, "other kind".to_owned());
+        let details =
+            || Vec::from_iter(billing.all().into_iter().map(|alert| alert.detail.symptom));
+        billing.raise_fault(NotStored, AlertDetail::new("first"));
+        mail.raise_fault(NotStored, AlertDetail::new("other subject"));
+        billing.raise_fault(SchemaMismatch, AlertDetail::new("other kind"));
         assert_eq!(details(), ["first", "other subject", "other kind"]);
 
         billing
@@ -159,13 +166,13 @@ mod tests {
             .values_mut()
             .for_each(|entry| entry.since = UNIX_EPOCH);
         advance(FAULT_LIFETIME / 2).await;
-        billing.raise_fault(NotStored, "second".to_owned());
+        billing.raise_fault(NotStored, AlertDetail::new("second"));
         advance(FAULT_LIFETIME / 2).await;
         assert_eq!(details(), ["second"]);
         assert_eq!(billing.all()[0].since, Some(UNIX_EPOCH));
 
         advance(FAULT_LIFETIME).await;
-        billing.raise_fault(NotStored, "third".to_owned());
+        billing.raise_fault(NotStored, AlertDetail::new("third"));
         assert!(billing.all()[0].since > Some(UNIX_EPOCH));
     }
 }

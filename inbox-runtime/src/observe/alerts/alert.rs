@@ -6,6 +6,8 @@ use std::time::SystemTime;
 use inbox_core::__internal::HandlerSpec;
 use serde::{Deserialize, Serialize};
 
+use super::detail::AlertDetail;
+
 /// A problem that needs attention, identified by its kind and subject.
 ///
 /// [`Health`](crate::monitor::Health) lists the alerts that concern one process, and
@@ -40,10 +42,8 @@ pub struct Alert {
     /// clock. This is `None` if neither is known, and does not change while the problem recurs.
     #[serde(default, with = "crate::serde_time")]
     pub since: Option<SystemTime>,
-    /// A description for people, with the latest error and the remedy. Its wording may change in any release.
-    ///
-    /// An error can quote a message, so escape this text before you display it.
-    pub detail: String,
+    /// The symptom, the cause and the remedy.
+    pub detail: AlertDetail,
 }
 
 impl Alert {
@@ -51,7 +51,7 @@ impl Alert {
         kind: AlertKind,
         subject: Subject,
         since: Option<SystemTime>,
-        detail: String,
+        detail: AlertDetail,
     ) -> Self {
         Self {
             kind,
@@ -75,7 +75,7 @@ impl fmt::Display for Alert {
             [process] => write!(f, "{process}: ")?,
             several => write!(f, "{} processes: ", several.len())?,
         }
-        f.write_str(&self.detail)
+        self.detail.fmt(f)
     }
 }
 
@@ -254,13 +254,14 @@ mod tests {
 
     #[test]
     fn an_alert_from_a_newer_version_keeps_its_subject_and_detail() {
-        let json = r#"{"kind": "new", "subject": {"consumer": "billing", "new": 1}, "detail": "text", "new": 1}"#;
+        let json = r#"{"kind": "new", "subject": {"consumer": "billing", "new": 1},
+            "detail": {"symptom": "text", "new": 1}, "new": 1}"#;
         let expected = Alert {
             kind: AlertKind::Unknown,
             subject: Subject::consumer("billing"),
             processes: Vec::new(),
             since: None,
-            detail: "text".to_owned(),
+            detail: AlertDetail::new("text"),
         };
         assert_eq!(serde_json::from_str::<Alert>(json).unwrap(), expected);
     }

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::alert::{Alert, AlertKind, Subject};
+use super::detail::AlertDetail;
 
 /// The alerts, and the time at which they become stale. `None` unless the process is reporting.
 #[derive(Debug, Default)]
@@ -39,14 +40,11 @@ impl SharedAlerts {
 }
 
 pub(crate) fn stale_verdict(since: Option<SystemTime>) -> Alert {
-    let detail = "the counts of unfinished messages are stale, so a consumer may be behind without an alert; check \
-        the processes' logs for the background tasks `counts` and `report`";
-    Alert::new(
-        AlertKind::NotReporting,
-        Subject::default(),
-        since,
-        detail.to_owned(),
+    let detail = AlertDetail::new(
+        "the counts of unfinished messages are stale, so a consumer may be behind without an alert",
     )
+    .remedy("check the processes' logs for the background tasks `counts` and `report`");
+    Alert::new(AlertKind::NotReporting, Subject::default(), since, detail)
 }
 
 #[cfg(test)]

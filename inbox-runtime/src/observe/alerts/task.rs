@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::active::Alerts;
 use super::alert::{AlertKind, Subject};
+use super::detail::AlertDetail;
 use crate::db::FailureText;
 
 /// A task keeps failing once it has failed this often in a row, and for this long.
@@ -61,7 +62,7 @@ impl TaskHealth {
                 self.alerts.subject().describe(),
                 FailureText::of_error(error),
             );
-            let detail = format!("{task} keeps failing: {}", error.as_str());
+            let detail = AlertDetail::new(format!("{task} keeps failing")).cause(error.as_str());
             self.alerts.set(AlertKind::TaskFailing, Some(detail));
         }
     }
@@ -78,7 +79,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_lasting_failure_alerts_and_only_its_own_task_clears_it() {
         let alerts = Alerts::default();
-        let details = || Vec::from_iter(alerts.all().into_iter().map(|alert| alert.detail));
+        let details = || Vec::from_iter(alerts.all().into_iter().map(|alert| alert.to_string()));
         let [mut purge, mut poll] = ["purge", "poll"].map(|it| TaskHealth::new(&alerts, it, None));
         let error = io::Error::other("denied");
         for _ in 0..MIN_FAILURES {

@@ -71,7 +71,8 @@ fn a_queue_is_counted_once_and_a_stale_count_is_unknown() {
 
 #[test]
 fn a_source_is_idle_only_if_it_could_take_more() {
-    let paused = json!([{"kind": "paused", "subject": {"consumer": "billing"}, "detail": ""}]);
+    let paused =
+        json!([{"kind": "paused", "subject": {"consumer": "billing"}, "detail": {"symptom": ""}}]);
     for (case, unsettled, utilization, alerts, is_idle) in [
         ("working", 10, 1.0, json!([]), false),
         ("busy with another source", 0, 1.0, json!([]), true),

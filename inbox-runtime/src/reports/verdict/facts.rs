@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use crate::db::{RowCounts, Timestamped};
-use crate::observe::{Alert, AlertKind, Subject};
+use crate::observe::{Alert, AlertDetail, AlertKind, Subject};
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::estimate::Trends;
 use crate::settings::Settings;
@@ -49,7 +49,7 @@ pub(crate) fn about(
     consumer: &str,
     kind: AlertKind,
     since: Option<SystemTime>,
-    detail: String,
+    detail: AlertDetail,
 ) -> Alert {
     let subject = match consumer {
         "" => Subject::default(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::facts::{Facts, about};
 use super::{overdue, processes, rows};
-use crate::observe::{Alert, AlertKind};
+use crate::observe::{Alert, AlertDetail, AlertKind};
 use crate::reports::documents::ProcessReport;
 
 /// Returns the alerts that follow from the facts and those that the caller has `found`, the most urgent first.
@@ -16,7 +16,7 @@ pub(crate) fn judge(facts: &Facts<'_>, mut found: Vec<Alert>) -> Vec<Alert> {
     found.extend(facts.trends.iter().filter_map(|(name, trend)| {
         let (since, detail) = (
             trend.behind_since()?,
-            format!("the consumer `{name}` is behind"),
+            AlertDetail::new(format!("the consumer `{name}` is behind")),
         );
         Some(about(name, AlertKind::Behind, Some(since), detail))
     }));

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::facts::{Facts, about};
 use crate::db::Age;
-use crate::observe::{Alert, AlertKind, OverdueDelivery};
+use crate::observe::{Alert, AlertDetail, AlertKind, OverdueDelivery};
 use crate::wording::span;
 
 /// Where an overdue message is.
@@ -65,7 +65,8 @@ pub(super) fn alerts(facts: &Facts<'_>) -> Vec<Alert> {
                 "" => "a message without a handler",
                 _ => &format!("a message of `{name}`"),
             };
-            let detail = format!("{message} has been unfinished for {}", span(age));
+            let detail =
+                AlertDetail::new(format!("{message} has been unfinished for {}", span(age)));
             Some(about(name, AlertKind::Overdue, at.checked_sub(age), detail))
         });
     alerts.collect()

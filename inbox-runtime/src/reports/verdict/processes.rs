@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::facts::{Facts, about};
 use crate::db::Timestamped;
-use crate::observe::{Alert, AlertKind, Subject, stale_verdict};
+use crate::observe::{Alert, AlertDetail, AlertKind, Subject, stale_verdict};
 use crate::reports::documents::{ProcessReport, elapsed};
 use crate::settings::is_same_queue;
 use crate::wording::span;
@@ -55,9 +55,9 @@ pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
     }
     if gone.is_empty() && !reports.iter().any(is_present) {
         let Some(last) = reports.first() else {
-            let detail = "no process has reported in the last hour, so the state of the consumers is unknown; start \
-                one, and check that its reports are not turned off with `report_interval(None)`";
-            return vec![about("", AlertKind::NotReporting, None, detail.to_owned())];
+            let detail = AlertDetail::new("no process has reported in the last hour, so the state of the consumers is unknown")
+                .remedy("start one, and check that its reports are not turned off with `report_interval(None)`");
+            return vec![about("", AlertKind::NotReporting, None, detail)];
         };
         gone.insert(Subject::default(), last);
     }
@@ -74,7 +74,10 @@ pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
             &last.report.process,
             span(last.age(now)),
         );
-        let detail = format!("the last process of {what} ({process}) {event} {ago} ago");
+        let detail = AlertDetail::new(format!(
+            "the last process of {what} ({process}) {event} {ago} ago"
+        ))
+        .remedy("start it again; if it was removed on purpose, this alert ends an hour after its last report");
         Alert::new(kind, subject, Some(last.written_at), detail)
     });
     alerts.collect()
@@ -132,20 +135,37 @@ pub(super) fn crash_loops(reports: &[Row], now: SystemTime) -> Vec<Alert> {
         }
         let [first, _, _] = ends.array_windows().find(|[first, _, third]| {
             elapsed(first.written_at, third.written_at) <= CRASH_PERIOD
-                && !own.iter().any(|it| follows(it, third) && it.report.uptime >= STABLE_AFTER)
+                && !own
+                    .iter()
+                    .any(|it| follows(it, third) && it.report.uptime >= STABLE_AFTER)
         })?;
         // A canary that crashed and was removed has no successor.
         let last = &ends.last().filter(|it| it.age(now) <= CRASH_PERIOD)?.report;
-        let mut alert = about(name, AlertKind::CrashLoop, Some(first.written_at), String::new());
-        alert.detail = format!(
-            "{} processes of {} have ended one after another without a shutdown; the last one ({}) reported for {}, \
-             so check its log and its exit status",
-            ends.iter().filter(|it| it.written_at >= first.written_at).count(),
-            alert.subject.describe(),
-            last.process,
-            span(last.uptime),
+        let count = ends
+            .iter()
+            .filter(|it| it.written_at >= first.written_at)
+            .count();
+        let owner = match name {
+            "" => Subject::default(),
+            _ => Subject::consumer(name),
+        };
+        let symptom = format!(
+            "{count} processes of {} have ended one after another without a shutdown",
+            owner.describe()
         );
-        Some(alert)
+        let detail = AlertDetail::new(symptom)
+            .cause(format!(
+                "the last one ({}) reported for {}",
+                last.process,
+                span(last.uptime)
+            ))
+            .remedy("check its log and its exit status");
+        Some(Alert::new(
+            AlertKind::CrashLoop,
+            owner,
+            Some(first.written_at),
+            detail,
+        ))
     });
     alerts.collect()
 }
@@ -191,10 +211,11 @@ pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
     }
     let alerts = missing.into_iter().map(|(name, messages)| {
         let messages = Vec::from_iter(messages).join(" and ");
-        let detail = format!(
-            "only some processes run the consumer `{name}` for {messages}, so it misses messages that the others \
-             receive; finish the deploy, or give it a separate queue"
-        );
+        let detail = AlertDetail::new(format!(
+            "only some processes run the consumer `{name}` for {messages}"
+        ))
+        .cause("it misses messages that the others receive")
+        .remedy("finish the deploy, or give it a separate queue");
         about(name, AlertKind::PartlyDeployed, None, detail)
     });
     alerts.collect()

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::facts::{Facts, about};
 use crate::db::{MAX_DELIBERATE_WAIT, OutboxSize, RowCounts, Tally};
-use crate::observe::{Alert, AlertKind, Subject, outbox_problems};
+use crate::observe::{Alert, AlertDetail, AlertKind, Subject, outbox_problems};
 use crate::reports::documents::ProcessReport;
 use crate::wording::{count_of, format_duration, span};
 
@@ -16,10 +16,15 @@ pub(super) fn dead_letters(counts: &RowCounts) -> Vec<Alert> {
     for found in &counts.dead_letters {
         let name = found.consumer.as_deref().unwrap_or_default();
         let count = at_least(found, counts.unfinished.dead_letters, "open dead letter");
-        let detail = match name {
-            "" => format!("{count} reached no consumer"),
-            _ => format!("the consumer `{name}` has {count} to replay or discard"),
+        let (symptom, filter) = match name {
+            "" => (format!("{count} reached no consumer"), String::new()),
+            _ => (
+                format!("the consumer `{name}` has {count} to replay or discard"),
+                format!(" --consumer {name}"),
+            ),
         };
+        let detail =
+            AlertDetail::new(symptom).remedy(format!("run `inbox dead-letters causes{filter}`"));
         alerts.push(about(
             name,
             AlertKind::DeadLetters,
@@ -30,7 +35,9 @@ pub(super) fn dead_letters(counts: &RowCounts) -> Vec<Alert> {
     for heads in &counts.dead_heads {
         let name = heads.consumer.as_deref().unwrap_or_default();
         let keys = at_least(heads, counts.unfinished.blocked_keys, "ordering key");
-        let detail = format!("the consumer `{name}` has {keys} blocked by dead letters");
+        let detail = AlertDetail::new(format!(
+            "the consumer `{name}` has {keys} blocked by dead letters"
+        ));
         alerts.push(about(
             name,
             AlertKind::BlockedKeys,
@@ -51,9 +58,9 @@ fn at_least(found: &Tally, total: u64, noun: &str) -> String {
 pub(super) fn blocking(counts: &RowCounts) -> impl Iterator<Item = Alert> {
     counts.oldest.iter().filter_map(|(name, oldest)| {
         let ((id, since), limit) = (oldest.blocking?, format_duration(MAX_DELIBERATE_WAIT));
-        let detail = format!(
-            "a message of `{name}` will hold up its ordering key for more than {limit}; run `inbox waiting show {id}`"
-        );
+        let symptom =
+            format!("a message of `{name}` will hold up its ordering key for more than {limit}");
+        let detail = AlertDetail::new(symptom).remedy(format!("run `inbox waiting show {id}`"));
         Some(about(name, AlertKind::MessageBlocking, Some(since), detail))
     })
 }
@@ -63,8 +70,9 @@ pub(super) fn outbox(counts: &RowCounts, running: &[&ProcessReport]) -> Vec<Aler
     let mut alerts = Vec::new();
     // Without a relay, a resend never fails, so the lag does not show it.
     if size.resending > 0 && !running.iter().any(|report| report.has_relay) {
-        let detail = "a resend is waiting for a relay with a publisher; start one, or run `inbox outbox cancel-resend`";
-        alerts.push(about("", AlertKind::OutboxBehind, None, detail.to_owned()));
+        let detail = AlertDetail::new("a resend is waiting for a relay with a publisher")
+            .remedy("start one, or run `inbox outbox cancel-resend`");
+        alerts.push(about("", AlertKind::OutboxBehind, None, detail));
     }
     for (kind, detail) in outbox_problems(size, [None, None]) {
         // The outbox does not record when a message became a dead letter.
@@ -90,15 +98,11 @@ pub(super) fn purge_behind(facts: &Facts<'_>) -> Option<Alert> {
         .iter()
         .max_by_key(|table| table.purge_lag)?;
     let lag = table.purge_lag.filter(|lag| *lag > limit)?;
-    let cause = match interval {
-        Some(_) => "",
-        None => ", and no process has reported that it purges",
-    };
-    let detail = format!(
-        "the purge is {} behind in `{}`{cause}; run `inbox purge` to catch up",
-        span(lag),
-        table.name
-    );
+    let symptom = format!("the purge is {} behind in `{}`", span(lag), table.name);
+    let mut detail = AlertDetail::new(symptom).remedy("run `inbox purge` to catch up");
+    if interval.is_none() {
+        detail = detail.cause("no process has reported that it purges");
+    }
     let since = measured.written_at.checked_sub(lag);
     Some(Alert::new(
         AlertKind::PurgeBehind,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::facts::Facts;
 use super::judge::judge;
 use crate::db::Report;
-use crate::observe::{Alert, AlertKind};
+use crate::observe::{Alert, AlertDetail, AlertKind};
 use crate::reports::documents::ProcessReport;
 
 /// It has no error texts. They can quote a message, and `Admin::erase` could not remove them from every process.
@@ -41,10 +41,8 @@ impl Verdict {
             let mut processes = std::mem::take(&mut alert.processes);
             if !processes.is_empty() {
                 let subject = alert.subject.describe();
-                alert.detail = format!(
-                    "another process reports {:?} for {subject}; run `inbox status`",
-                    alert.kind
-                );
+                let symptom = format!("another process reports {:?} for {subject}", alert.kind);
+                alert.detail = AlertDetail::new(symptom).remedy("run `inbox status`");
             }
             let only_in = processes.pop().filter(|_| processes.is_empty());
             SharedAlert {

@@ -508,7 +508,7 @@ async fn each_fault_in_the_applications_code_raises_an_alert_that_expires() {
             let alerts = monitor.health().alerts;
             alerts
                 .iter()
-                .any(|it| it.kind == kind && it.detail.contains(detail))
+                .any(|it| it.kind == kind && it.detail.to_string().contains(detail))
         })
         .await;
     }

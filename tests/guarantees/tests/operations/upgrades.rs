@@ -19,7 +19,7 @@ async fn alert(monitor: &Monitor, text: &str) -> String {
             .health()
             .alerts
             .into_iter()
-            .map(|alert| alert.detail)
+            .map(|alert| alert.detail.to_string())
             .find(|alert| alert.contains(text))
     };
     eventually(text, || std::future::ready(find().is_some())).await;

@@ -34,7 +34,7 @@ async fn start(inbox: InboxBuilder<Postgres>) -> Running {
     inbox.behind_threshold(Duration::from_secs(1)).start().await
 }
 
-/// Waits until the first line of `status` contains all `parts`, checks the overview, and returns that line.
+/// Waits until the headline of `status` contains all `parts`, checks the overview, and returns that headline.
 async fn until_headline(sandbox: &Sandbox<Postgres>, parts: &[&str]) -> String {
     let (began, url) = (Instant::now(), serve(&sandbox.pool).await);
     let (limit, pause) = match has_defaults() {
@@ -44,12 +44,13 @@ async fn until_headline(sandbox: &Sandbox<Postgres>, parts: &[&str]) -> String {
     loop {
         let output = command(&sandbox.url, "status").output().await.unwrap();
         let status = String::from_utf8(output.stdout).unwrap();
-        let first = status.lines().next().unwrap_or_default();
+        let (first, _) = status.split_once("\nInstallation:").unwrap_or_default();
         let page = Client::default().get(&url).await;
-        let (before, _) = page.text().split_once("</h1>").unwrap();
+        let (_, banner) = page.text().split_once("<h1").unwrap();
+        let (banner, _) = banner.split_once("</div>").unwrap();
         if parts
             .iter()
-            .all(|it| first.contains(it) && before.contains(it))
+            .all(|it| first.contains(it) && banner.contains(it))
         {
             assert!(!page.text().contains('`'), "{}", page.text());
             println!("after {:.0?}: {status}", began.elapsed());

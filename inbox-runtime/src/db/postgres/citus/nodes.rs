@@ -56,10 +56,7 @@ pub(in crate::db) async fn outage(conn: &mut PgConnection) -> sqlx::Result<Optio
     let down = nodes.filter(|node| node.synchronous_commit.is_none());
     let addresses = Vec::from_iter(down.map(|node| node.address));
     Ok((!addresses.is_empty()).then(|| {
-        format!(
-            "the Citus coordinator cannot reach the worker node {}, so messages that need it wait, and can stall \
-             other tenants; restart the node, or promote its standby and run `citus_update_node`",
-            addresses.join(" or ")
-        )
+        let nodes = addresses.join(" or ");
+        format!("the Citus coordinator cannot reach the worker node {nodes}")
     }))
 }

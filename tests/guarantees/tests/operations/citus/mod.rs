@@ -599,7 +599,8 @@ async fn an_alert_names_a_frozen_worker_node_until_it_is_back() {
     let address = frozen.local_addr().unwrap();
     let port = cluster.move_worker(address.port()).await;
     let names_node = |alert: &Alert| {
-        alert.kind == AlertKind::DatabaseNodeDown && alert.detail.contains(&address.to_string())
+        alert.kind == AlertKind::DatabaseNodeDown
+            && alert.detail.to_string().contains(&address.to_string())
     };
     let admin = Admin::open(cluster.sandbox.pool.clone(), &Tables::default())
         .await

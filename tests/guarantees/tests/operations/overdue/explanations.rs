@@ -68,8 +68,12 @@ async fn it_names_the_sessions_with_a_lock_and_an_old_snapshot_but_not_their_que
     (0..3).for_each(|n| sandbox.publish(order(&format!("m-{n}"))));
 
     let snapshot = r#"(application "dump") holds an old snapshot, and its transaction began"#;
-    let alerts = until_explained(&sandbox, &[&holder, snapshot]).await;
-    assert!(!alerts.contains("secret"), "{alerts}");
+    let status = until(&sandbox.admin().await, "both sessions are named", |status| {
+        let named = Vec::from_iter(status.blocking_sessions.iter().map(ToString::to_string));
+        matches!(&named[..], [first, second] if first.contains(&holder) && second.contains(snapshot))
+    })
+    .await;
+    assert!(!format!("{status:?}").contains("secret"), "{status:?}");
     drop((dump, lock));
     sandbox.until_count(3, "ledger").await;
     running.stop().await;

@@ -105,7 +105,7 @@ fn names_all(status: &Status, unfinished: &BTreeSet<String>) -> bool {
     };
     unfinished
         .iter()
-        .all(|id| overdue().any(|it| it.detail.contains(id)))
+        .all(|id| overdue().any(|it| it.detail.to_string().contains(id)))
 }
 
 on_each_database_tiered!(

@@ -54,7 +54,11 @@ pub(super) async fn until_explained<Db: TestDatabase>(
             .alerts
             .iter()
             .filter(|it| it.kind == AlertKind::Overdue);
-        overdue.any(|alert| parts.iter().all(|part| alert.detail.contains(part)))
+        overdue.any(|alert| {
+            parts
+                .iter()
+                .all(|part| alert.detail.to_string().contains(part))
+        })
     };
     until(&sandbox.admin().await, &format!("{parts:?}"), is_explained)
         .await

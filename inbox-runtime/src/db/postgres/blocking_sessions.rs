@@ -11,7 +11,7 @@ use super::dialect::Statements;
 use super::literals;
 use crate::db::driver::dialect::{Dialect as _, age, list};
 use crate::db::driver::query::all_rows;
-use crate::db::values::obstacle::Obstacle;
+use crate::db::values::blocking_session::BlockingSession;
 
 /// The number of later transactions that makes a snapshot old if its time is hidden.
 const MANY_TRANSACTIONS: u32 = 10_000;
@@ -20,7 +20,7 @@ pub(super) async fn find(
     conn: &mut PgConnection,
     statements: &Statements,
     min_age: Duration,
-) -> sqlx::Result<Vec<Obstacle>> {
+) -> sqlx::Result<Vec<BlockingSession>> {
     let tables = Postgres::table_names(statements);
     let tables = list(
         [
@@ -40,7 +40,7 @@ pub(super) async fn find(
     );
     // A handler's transaction begins with its claim, so the inbox's sessions are those with a lock on its tables.
     // Workers queue up behind each other for a locked row, so the search goes on to a session that does not wait.
-    // A busy row is always locked by some worker, which is no obstacle unless it keeps the lock for a while.
+    // A busy row is always locked by some worker, which is harmless unless it keeps the lock for a while.
     // A long handler has an old snapshot too, but naming it would make an operator end it. A dump also locks the
     // inbox's tables, but has written nothing.
     let select = format!(
@@ -65,7 +65,7 @@ pub(super) async fn find(
     );
     let mut found = Vec::new();
     for row in all_rows::<Postgres>(conn, select).await? {
-        found.push(Obstacle {
+        found.push(BlockingSession {
             holds_lock: row.flag("holds_lock")?,
             process: row.optional_integer("process")?,
             application: row.optional_text("application")?,
