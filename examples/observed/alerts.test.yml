@@ -34,3 +34,17 @@ tests:
         exp_samples: [{ labels: "{}", value: 20000 }]
       - { expr: *autoscaler, eval_time: 12m, exp_samples: [{ labels: "{}", value: 0 }] }
       - { expr: *autoscaler, eval_time: 16m, exp_samples: [] }
+
+  # One of two instances loses the database.
+  - interval: 4m
+    input_series:
+      - { series: 'inbox_database_up{job="shop", instance="a"}', values: 1 1 1 1 }
+      - { series: 'inbox_database_up{job="shop", instance="b"}', values: 1 0 0 0 }
+    alert_rule_test:
+      - { alertname: InboxProcessCutOff, eval_time: 3m, exp_alerts: [] }
+      - alertname: InboxProcessCutOff
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { job: shop, instance: b, severity: critical }
+            exp_annotations:
+              summary: "b cannot use the database, and holds its deliveries. Stopping it gives them to the others."

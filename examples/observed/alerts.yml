@@ -49,6 +49,14 @@ groups:
         annotations:
           summary: "No process can reach the database or the source {{ $labels.messaging_destination_name }}."
 
+      # Such a process cannot report, so `inbox status` sees only that it is silent.
+      - alert: InboxProcessCutOff
+        expr: inbox_database_up == 0 and on (job) max by (job) (inbox_database_up) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the database, and holds its deliveries. Stopping it gives them to the others."
+
       - alert: InboxGone
         expr: max by (job) (inbox_database_up offset 1h) unless max by (job) (inbox_database_up)
         for: 5m

@@ -245,6 +245,7 @@ pub(super) fn headlines(worst: &Alert, status: &Status) -> Vec<String> {
         };
         lines.splice(1..1, [named, remedy]);
     }
+    lines.extend(silent_process(status).map(|it| format!("Also, {it}")));
     lines
 }
 
@@ -259,6 +260,9 @@ pub(super) fn alert_processes(alert: &Alert) -> Option<String> {
 
 /// Returns the headline of a status that has no alerts, if it lacks the evidence that nothing needs attention.
 pub(super) fn lack_of_evidence(status: &Status) -> Option<String> {
+    if let Some(silent) = silent_process(status) {
+        return Some(format!("No alerts, but {silent}."));
+    }
     let names = match &status.unreported_consumers[..] {
         [] => return None,
         [name] => format!("`{}`", line(name)),
@@ -267,6 +271,22 @@ pub(super) fn lack_of_evidence(status: &Status) -> Option<String> {
     Some(format!(
         "No alerts, but no process has reported {names} in the last hour. A consumer without reports is stopped or \
          retired, or has them turned off."
+    ))
+}
+
+/// Describes a process that may have lost the database, and then cannot report the deliveries that it holds.
+fn silent_process(status: &Status) -> Option<String> {
+    let mut silent = status.processes.iter().filter(|it| it.may_hold_deliveries);
+    let first = silent.next()?;
+    let others = match silent.count() {
+        0 => String::new(),
+        count => format!(", like {count} more"),
+    };
+    Some(format!(
+        "the process {} has been silent for {}{others}. If it still runs, it holds deliveries, and stopping it gives \
+         them to the others",
+        line(&first.name),
+        span(first.reported_at.elapsed().unwrap_or_default()),
     ))
 }
 

@@ -68,7 +68,8 @@ pub struct Status {
     /// The sources of those consumers, by name. A queue appears once, even if processes have different names for it.
     /// Different queues with the same name are numbered, as in `orders (2)`.
     pub sources: BTreeMap<String, SourceStatus>,
-    /// The processes that reported in the last ten minutes, running ones first.
+    /// The processes that reported in the last ten minutes or [may hold deliveries](ProcessStatus::may_hold_deliveries),
+    /// running ones first.
     pub processes: Vec<ProcessStatus>,
     /// Table statistics, which may be up to ten minutes old. Empty if a Citus worker node is down and none are that
     /// recent.
@@ -106,6 +107,12 @@ pub struct ProcessStatus {
     pub has_relay: bool,
     /// Whether one of its handlers runs in stored mode.
     pub has_stored_handlers: bool,
+    /// Whether the process read a broker, and has been silent for longer than its
+    /// [`behind_threshold`](crate::InboxBuilder::behind_threshold), but less than an hour.
+    ///
+    /// If it still runs, it holds deliveries that no other process gets. This is no alert, because a machine that was
+    /// replaced looks the same.
+    pub may_hold_deliveries: bool,
     /// The alerts that the process has raised itself.
     pub alerts: Vec<Alert>,
 }
@@ -412,7 +419,10 @@ impl Status {
                     *is_used.entry(subscription).or_insert(false) |= *deliveries > 0;
                 }
             }
-            if row.age(now) < MAX_AGE {
+            let may_hold_deliveries = state == ProcessState::Silent
+                && row.age(now) > report.limits.behind_threshold
+                && report.backlogs.values().any(|it| it.has_queue);
+            if row.age(now) < MAX_AGE || may_hold_deliveries {
                 self.processes.push(ProcessStatus {
                     name: report.process.clone(),
                     state,
@@ -429,6 +439,7 @@ impl Status {
                         .subscriptions
                         .iter()
                         .any(|(it, _)| !report.inline.contains(it)),
+                    may_hold_deliveries,
                     alerts: report.alerts.clone(),
                 });
             }

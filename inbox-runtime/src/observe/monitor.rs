@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
-use super::alerts::AlertKind::{BreakerOpen, Failing, Paused};
-use super::alerts::{Alerts, SharedAlerts, TaskHealth};
+use super::alerts::AlertKind::{BreakerOpen, DatabaseUnavailable, Failing, Paused};
+use super::alerts::{Alert, Alerts, SharedAlerts, TaskHealth};
 use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
@@ -139,8 +139,27 @@ impl Monitor {
             sources: sources
                 .map(|(name, source)| (name.clone(), source.health.condition()))
                 .collect(),
-            alerts: state.shared_alerts.add_to(state.alerts.all()),
+            alerts: state.shared_alerts.add_to(self.own_alerts()),
         }
+    }
+
+    /// Without the database, a process cannot report the deliveries that it holds, so its own alert must name them.
+    fn own_alerts(&self) -> Vec<Alert> {
+        let mut alerts = self.0.alerts.all();
+        for alert in alerts
+            .iter_mut()
+            .filter(|it| it.kind == DatabaseUnavailable)
+        {
+            let held = match self.deliveries().map(|(.., unsettled)| unsettled).sum() {
+                0 => continue,
+                1 => "1 delivery".to_owned(),
+                count => format!("{count} deliveries"),
+            };
+            let remedy =
+                format!("this process holds {held}, and stopping it gives them to the others");
+            alert.detail.remedy = Some(remedy);
+        }
+        alerts
     }
 
     /// Returns the counts per consumer. Messages that match no handler have an empty name.

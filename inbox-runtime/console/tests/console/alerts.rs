@@ -571,3 +571,34 @@ async fn the_first_lines_name_what_is_stuck_the_session_behind_a_blocked_migrati
     migration.await.unwrap().unwrap();
     running.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_has_long_been_silent_is_in_the_headline_but_no_alert() {
+    let sandbox = Postgres::fresh(8).await;
+    let running = billing(&sandbox.pool, sandbox.broker.queue("orders"))
+        .start()
+        .await;
+    sandbox
+        .until_count(
+            1,
+            "inbox_reports WHERE kind = 'process' AND report LIKE '%\"has_queue\":true%'",
+        )
+        .await;
+    let cut_off = "INSERT INTO inbox_reports (kind, name, report, written_at, expires_at)
+        SELECT kind, 'other', report, now() - interval '4 minutes', expires_at FROM inbox_reports WHERE kind = 'process'";
+    sandbox.run(cut_off).await;
+    let url = &url_of(&sandbox);
+    let text = inbox(url, "status", 0).await;
+    assert!(text.starts_with("Nothing needs attention"), "{text}");
+
+    let later =
+        "UPDATE inbox_reports SET written_at = now() - interval '20 minutes' WHERE name = 'other'";
+    sandbox.run(later).await;
+    let text = inbox(url, "status", 0).await;
+    let headline = text.lines().next().unwrap();
+    assert!(
+        headline.contains("silent for 20 min") && headline.contains("it holds deliveries"),
+        "{text}"
+    );
+    running.stop().await;
+}

@@ -25,5 +25,6 @@ pub struct BlockingSession {
     /// Its `application_name`. Escape it for display.
     pub application: Option<String>,
     /// The age of its transaction.
+    #[serde(with = "crate::serde_time")]
     pub age: Option<Duration>,
 }

@@ -20,6 +20,7 @@ mod clocks;
 #[cfg(feature = "servers")]
 mod created_at;
 #[cfg(feature = "servers")]
+mod cut_off;
 mod dead_letter_store;
 #[cfg(feature = "servers")]
 mod durability;
