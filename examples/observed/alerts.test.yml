@@ -48,3 +48,17 @@ tests:
           - exp_labels: { job: shop, instance: b, severity: critical }
             exp_annotations:
               summary: "b cannot use the database, and holds its deliveries. Stopping it gives them to the others."
+
+  # Both webhooks reject requests, but `shop` also accepts some.
+  - interval: 1m
+    input_series:
+      - { series: 'inbox_source_rejected_total{job="shop", messaging_destination_name="bank"}', values: 0+1x30 }
+      - { series: 'inbox_source_rejected_total{job="shop", messaging_destination_name="shop"}', values: 0+1x30 }
+      - { series: 'messaging_client_consumed_messages_total{job="shop", messaging_destination_name="bank"}', values: 7x30 }
+      - { series: 'messaging_client_consumed_messages_total{job="shop", messaging_destination_name="shop"}', values: 0+1x30 }
+    alert_rule_test:
+      - alertname: InboxWebhookRejectsAll
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { job: shop, messaging_destination_name: bank, severity: warning }
+            exp_annotations: { summary: "The webhook bank rejects requests and accepts none. Check its secret." }

@@ -57,6 +57,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the database, and holds its deliveries. Stopping it gives them to the others."
 
+      # A stranger's requests are rejected too, so raise `for` if the real sender can be quiet for that long.
+      - alert: InboxWebhookRejectsAll
+        expr: >
+          sum by (job, messaging_destination_name) (increase(inbox_source_rejected_total[10m])) > 0
+          unless sum by (job, messaging_destination_name) (increase(messaging_client_consumed_messages_total[10m])) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The webhook {{ $labels.messaging_destination_name }} rejects requests and accepts none. Check its secret."
+
       - alert: InboxGone
         expr: max by (job) (inbox_database_up offset 1h) unless max by (job) (inbox_database_up)
         for: 5m

@@ -312,7 +312,11 @@ mod slow {
         let in_rules = include_str!("../alerts.yml")
             .split(['(', ')', '{', '[', ' '])
             .filter(|word| word.starts_with("inbox_"));
-        for name in listed.chain(in_rules) {
+        // This service has no webhook.
+        for name in listed
+            .chain(in_rules)
+            .filter(|name| !name.contains("rejected"))
+        {
             assert!(
                 exported
                     .text()

@@ -84,7 +84,7 @@ use crate::message::{Envelope, Place};
     note = "create a source with one of the adapters in `inbox_runtime::brokers`, for example `RabbitMq::new(\"amqp://localhost\").queue(\"orders\")`"
 )]
 #[async_trait]
-pub trait Source: Send + Sync + 'static {
+pub trait Source: std::any::Any + Send + Sync {
     /// Returns OpenTelemetry's name for the messaging system, such as `rabbitmq` or `kafka`.
     fn system(&self) -> &'static str;
 

@@ -281,6 +281,18 @@ pub(super) fn ignored(status: &Status) -> Table {
     Table::new("Ignored messages", "None.", rows)
 }
 
+pub(super) fn rejected(status: &Status) -> Table {
+    let rows = status.rejected.iter().map(|rejected| {
+        [
+            ("source", Cell::text(&rejected.source)),
+            ("status", Cell::text(rejected.status.to_string())),
+            ("requests", Number(rejected.count)),
+            ("last", Time(rejected.last_at)),
+        ]
+    });
+    Table::new("Rejected requests", "None.", rows)
+}
+
 pub(super) fn processes(status: &Status) -> Table {
     let rows = status.processes.iter().map(|process| {
         let joined = |names: Vec<&str>| Cell::text(names.join(", "));

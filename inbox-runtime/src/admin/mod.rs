@@ -60,7 +60,7 @@ pub use crate::db::{
     RerunRecord, RerunRequest, ResendReport, Unfinished, UnknownReason, WaitingDetails,
     WaitingEntry, WaitingId, WaitingState,
 };
-pub use crate::observe::{IgnoredMessages, LastError};
+pub use crate::observe::{IgnoredMessages, LastError, RejectedRequests};
 pub use crate::reports::documents::MessageCounts;
 pub use crate::settings::Subscription;
 #[doc(inline)]

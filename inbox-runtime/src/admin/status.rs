@@ -11,7 +11,7 @@ use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus
 use crate::db::{
     BlockingSession, ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished,
 };
-use crate::observe::{Alert, AlertKind, IgnoredMessages};
+use crate::observe::{Alert, AlertKind, IgnoredMessages, RejectedRequests};
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::reporter::measure;
 use crate::reports::verdict::{Facts, Verdict, judge};
@@ -56,6 +56,9 @@ pub struct Status {
     /// The messages that were dropped without a handler by the processes that reported in the last hour, the most
     /// frequent first. They raise no alert, but an unknown type can mean that a producer has renamed one.
     pub ignored: Vec<IgnoredMessages>,
+    /// The requests that the webhooks of those processes have rejected, by source and status. They raise no alert,
+    /// because a stranger can send them.
+    pub rejected: Vec<RejectedRequests>,
     /// The number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
     /// When the rows behind `unfinished`, the [due](ConsumerStatus::due) messages and their alerts were counted, by the
@@ -226,6 +229,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 .collect(),
             unused_subscriptions: Vec::new(),
             ignored: ignored(&reports),
+            rejected: rejected(&reports),
             unfinished: counts.unfinished,
             counted_at: counts.counted_at,
             consumers: activity.consumers,
@@ -397,6 +401,20 @@ fn ignored(reports: &[Timestamped<ProcessReport>]) -> Vec<IgnoredMessages> {
     let mut all = Vec::from_iter(sums.into_values());
     all.sort_by_key(|it| Reverse(it.count));
     all
+}
+
+/// Adds up the rejected requests of all processes.
+fn rejected(reports: &[Timestamped<ProcessReport>]) -> Vec<RejectedRequests> {
+    let mut sums = BTreeMap::<_, RejectedRequests>::new();
+    for own in reports.iter().flat_map(|it| &it.report.rejected) {
+        sums.entry((&own.source, own.status))
+            .and_modify(|sum| {
+                sum.count = sum.count.saturating_add(own.count);
+                sum.last_at = sum.last_at.max(own.last_at);
+            })
+            .or_insert_with(|| own.clone());
+    }
+    sums.into_values().collect()
 }
 
 fn running_reports(reports: &[Timestamped<ProcessReport>], now: SystemTime) -> Vec<&ProcessReport> {

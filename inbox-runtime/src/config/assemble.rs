@@ -12,6 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
+#[cfg(feature = "webhooks")]
+use crate::brokers::webhooks::Webhook;
 use crate::context::{Context, Exclusive, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, SessionConfig, Subscriptions};
 use crate::direct::Processor;
@@ -19,8 +21,8 @@ use crate::dispatch::{Backlog, Breakers, Dispatcher, DueRows, Job, LaneBacklog, 
 use crate::inbox::Inbox;
 use crate::maintenance::Purge;
 use crate::observe::{
-    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, HeldMessages, Monitor, SourceMeters,
-    SourceTracker, Subject, Workers,
+    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, HeldMessages, Monitor, Rejections,
+    SourceMeters, SourceTracker, Subject, Workers,
 };
 use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, Turnstiles};
@@ -92,12 +94,20 @@ pub(super) fn assemble<Db: InboxDatabase>(
             continue;
         };
         route.capabilities = info.capabilities;
+        let rejections = Arc::<Rejections>::default();
+        // Only a webhook rejects requests, so this is no part of `Source`.
+        #[cfg(feature = "webhooks")]
+        if let Some(webhook) = (&*source as &dyn std::any::Any).downcast_ref::<Webhook>() {
+            let (name, rejections) = (route.source.clone(), Arc::clone(&rejections));
+            webhook.on_rejected(move |status| rejections.record(&name, status));
+        }
         receivers.push(BrokerReceiver {
             tracker: Arc::new(SourceTracker {
                 health: ConditionTracker::of_source(&alerts, &route.source),
                 meters: SourceMeters::new(&route.source, route.system),
                 backlog: BacklogTracker::default(),
                 received: 0.into(),
+                rejections,
             }),
             source,
             route: route.clone(),

@@ -14,6 +14,7 @@ mod histogram;
 mod ignored;
 mod metrics;
 mod monitor;
+mod rejected;
 mod relay;
 mod throttle;
 mod trace;
@@ -40,6 +41,8 @@ pub(crate) use metrics::{
 };
 pub use monitor::Monitor;
 pub(crate) use monitor::SourceTracker;
+pub use rejected::RejectedRequests;
+pub(crate) use rejected::Rejections;
 pub use relay::RelayStatus;
 pub(crate) use relay::{RelayTracker, outbox_problems};
 pub use trace::Propagator;

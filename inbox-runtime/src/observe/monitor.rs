@@ -22,6 +22,7 @@ use super::health::{Condition, ConditionTracker, Health};
 use super::held::HeldReport;
 use super::ignored::IgnoredMessages;
 use super::metrics::{BacklogStats, HAS_METRICS, SourceMeters, record_consumer, record_health};
+use super::rejected::{RejectedRequests, Rejections};
 use super::relay::{RelayStatus, RelayTracker};
 
 type Named<T> = Vec<(String, Arc<T>)>;
@@ -31,6 +32,7 @@ pub(crate) struct SourceTracker {
     pub(crate) meters: SourceMeters,
     pub(crate) backlog: BacklogTracker,
     pub(crate) received: AtomicU64,
+    pub(crate) rejections: Arc<Rejections>,
 }
 
 impl SourceTracker {
@@ -275,6 +277,11 @@ impl Monitor {
             .iter()
             .flat_map(|it| it.ignored.all())
             .collect()
+    }
+
+    pub(crate) fn rejected(&self) -> Vec<RejectedRequests> {
+        let sources = self.0.sources.iter();
+        sources.flat_map(|(_, it)| it.rejections.all()).collect()
     }
 
     pub(crate) fn database(&self) -> &ConditionTracker {

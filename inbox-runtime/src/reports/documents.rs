@@ -7,7 +7,9 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use crate::db::{Report, Subscriptions, TableSize, Timestamped};
-use crate::observe::{Alert, Counts, HeldReport, Histogram, IgnoredMessages, LastError};
+use crate::observe::{
+    Alert, Counts, HeldReport, Histogram, IgnoredMessages, LastError, RejectedRequests,
+};
 use crate::settings::Subscription;
 
 /// One process's latest report.
@@ -34,6 +36,7 @@ pub(crate) struct ProcessReport {
     pub(crate) subscriptions: Vec<(Subscription, u64)>,
     pub(crate) handlers: Vec<RegisteredHandler>,
     pub(crate) ignored: Vec<IgnoredMessages>,
+    pub(crate) rejected: Vec<RejectedRequests>,
     /// The subscriptions of inline handlers.
     pub(crate) inline: BTreeSet<Subscription>,
     /// The waiting messages that the process takes.

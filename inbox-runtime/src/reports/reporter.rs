@@ -236,6 +236,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 .collect(),
             handlers: self.handlers.iter().map(|it| describe(it)).collect(),
             ignored: self.cx.monitor.ignored(),
+            rejected: self.cx.monitor.rejected(),
             uptime: snapshot.uptime,
             consumers: snapshot.consumers_since(earlier, held),
             backlogs: snapshot.sources_since(earlier),

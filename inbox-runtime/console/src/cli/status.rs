@@ -50,6 +50,7 @@ impl Overview {
             tables::sources(&status),
             tables::unfinished(&status.unfinished),
             tables::ignored(&status),
+            tables::rejected(&status),
             tables::unused_subscriptions(&status),
             tables::processes(&status),
             tables::audit_log(&self.audit_log),

@@ -49,6 +49,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
         @if !charts.is_empty() { (legend()) }
         (section_if_any(&tables::sources(status)))
         (section_if_any(&tables::ignored(status)))
+        (section_if_any(&tables::rejected(status)))
         (section_if_any(&tables::audit_log(&changes)))
     };
     Ok(("Overview".to_owned(), content))

@@ -16,6 +16,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::brokers::common::{lock, next_token};
 
+pub(super) type OnRejected = Box<dyn Fn(u16) + Send>;
+
 /// How long a request waits for the source to open, because the server and the inbox start concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -27,6 +29,8 @@ type Outcome = (Disposition, Option<String>);
 pub(super) struct Requests {
     state: Mutex<State>,
     arrived: Notify,
+    /// Receives the status of each rejected request, for the latest inbox that was built with this source.
+    pub(super) on_rejected: Mutex<Option<OnRejected>>,
 }
 
 #[derive(Default)]

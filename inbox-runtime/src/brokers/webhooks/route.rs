@@ -16,6 +16,7 @@ use super::assignment::Requests;
 use super::message;
 use super::response::{self, Rejection};
 use super::settings::Settings;
+use crate::brokers::common::lock;
 use crate::log_limit::log_limited;
 
 /// Bodies up to this size need no reservation, so attackers who fill the buffer cannot block ordinary requests.
@@ -125,6 +126,9 @@ impl Route {
             why,
             "rejected a request"
         );
+        if let Some(on_rejected) = &*lock(&self.requests.on_rejected) {
+            on_rejected(status);
+        }
         rejection.into_response()
     }
 }

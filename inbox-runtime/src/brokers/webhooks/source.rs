@@ -19,6 +19,7 @@ use super::message::as_if_requested;
 use super::route;
 use super::scheme::{Scheme, Unverified};
 use super::settings::Settings;
+use crate::brokers::common::lock;
 use crate::brokers::common::sole_reader;
 
 /// An HTTP endpoint that delivers its requests to an inbox.
@@ -217,6 +218,10 @@ impl Webhook {
     /// ```
     pub fn router<S: Clone + Send + Sync + 'static>(&self) -> Router<S> {
         route::router(&self.settings, Arc::clone(&self.requests))
+    }
+
+    pub(crate) fn on_rejected(&self, count: impl Fn(u16) + Send + 'static) {
+        *lock(&self.requests.on_rejected) = Some(Box::new(count));
     }
 }
 

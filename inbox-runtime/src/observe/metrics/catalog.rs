@@ -1,5 +1,5 @@
 //! Every metric. Names and labels follow OpenTelemetry's semantic conventions for messaging where those have one.
-#![cfg_attr(not(feature = "metrics"), expect(dead_code))]
+#![cfg_attr(not(all(feature = "metrics", feature = "webhooks")), allow(dead_code))]
 
 pub(super) const CONSUMER: &str = "messaging.consumer.group.name";
 pub(super) const SOURCE: &str = "messaging.destination.name";
@@ -44,6 +44,7 @@ catalog! {
     UTILIZATION "inbox.consumer.utilization" "How busy the consumer's workers were in the last second, from 0 to 1.";
     SOURCE_UP "inbox.source.up" "1 if the source is being consumed.";
     UNSETTLED "inbox.source.unsettled" "Unacknowledged deliveries. The source stops at its prefetch limit.";
+    REJECTED "inbox.source.rejected" "Requests that a webhook rejected, for example because of their signature.";
     DATABASE_UP "inbox.database.up" "1 if the database is reachable.";
     ATTENTION "inbox.needs_attention" "1 if an alert concerns this process, its consumers or the outbox.";
     SOURCE_BACKLOG "inbox.source.backlog" "The broker's count of the messages in its backlog.";

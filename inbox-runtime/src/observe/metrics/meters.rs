@@ -128,6 +128,15 @@ impl SourceMeters {
     }
 }
 
+#[cfg(feature = "webhooks")]
+pub(crate) fn count_rejected(source: &str, status: u16) {
+    let labels = [
+        (SOURCE, source),
+        ("http.response.status_code", &status.to_string()),
+    ];
+    counter(m::REJECTED, &labels).increment(1);
+}
+
 pub(crate) fn sent_messages() -> Counter {
     counter(m::SENT, &[("messaging.operation.name", "send")])
 }

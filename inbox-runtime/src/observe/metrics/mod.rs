@@ -10,6 +10,8 @@ mod off;
 #[cfg(feature = "metrics")]
 use facade as instruments;
 pub(crate) use instruments::Counter;
+#[cfg(feature = "webhooks")]
+pub(super) use meters::count_rejected;
 pub(crate) use meters::{
     BacklogStats, HAS_METRICS, Meters, SourceMeters, record_consumer, record_counts, record_health,
     record_table_stats, sent_messages,

@@ -346,3 +346,24 @@ mod slow {
         site.ends_having_billed(&sandbox, &ids).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_requests_are_counted_by_status_and_raise_no_alert() {
+    let (site, sandbox) = Site::new().await;
+    for (id, body, status) in [
+        ("eu/1", (ORDER.0, OTHER_ORDER.1), 401),
+        ("eu/2", (ORDER.0, OTHER_ORDER.1), 401),
+        ("us/3", BROKEN, 400),
+        ("eu/4", ORDER, 200),
+    ] {
+        assert_eq!(site.post(id, "inline", body).await, status);
+    }
+    site.running.stop().await;
+    let status = sandbox.admin().await.status().await.unwrap();
+    let rejected = status
+        .rejected
+        .iter()
+        .map(|it| (&*it.source, it.status, it.count));
+    assert_eq!(Vec::from_iter(rejected), [("eu", 401, 2), ("us", 400, 1)]);
+    assert_eq!(status.alerts, []);
+}
