@@ -110,6 +110,13 @@ pub(crate) trait Storage:
         tables: &Tables,
     ) -> impl Future<Output = Result<(), MigrationError>> + Send;
 
+    /// Returns a statement that creates a schema unless it exists, or `None` if this database has no schemas. The
+    /// caller has checked the name.
+    #[must_use]
+    fn schema_sql(_name: &str) -> Option<String> {
+        None
+    }
+
     /// Returns the scripts that distribute the claims, or `None` if this database cannot do that.
     #[must_use]
     fn colocation_sql(_tables: &Tables) -> Option<[String; 2]> {

@@ -70,6 +70,7 @@ pub async fn migrate_tables<Db: InboxDatabase>(
 /// Returns the SQL of each migration, oldest first, for use with your own migration tool.
 ///
 /// `inbox migrate --print` prints the same text. Each migration records itself, so [`migrate`] does not repeat it.
+/// If `tables` names a schema that does not exist, the first one creates it.
 /// On PostgreSQL, [`Tables::colocate_with`] adds the scripts for [Citus](crate::guide::citus). Send each as one query.
 ///
 /// # Errors
@@ -90,7 +91,11 @@ pub async fn migrate_tables<Db: InboxDatabase>(
 pub fn migration_sql<Db: InboxDatabase>(tables: &Tables) -> Result<Vec<String>, MigrationError> {
     check::<Db>(tables)?;
     let numbered = (1..).zip(migrations::<Db>(Db::MIGRATIONS, tables));
-    let text = |(number, (name, sql))| format!("-- {number:04}_{name}\n{sql}\n");
+    let mut schema = tables.schema_name().and_then(Db::schema_sql);
+    let text = |(number, (name, sql))| {
+        let schema = schema.take().map(|it| it + ";\n\n").unwrap_or_default();
+        format!("-- {number:04}_{name}\n{schema}{sql}\n")
+    };
     let colocation = tables
         .colocated_with()
         .and_then(|_| Db::colocation_sql(tables));

@@ -43,14 +43,17 @@ pub(super) async fn migrate(
     migrated
 }
 
+pub(super) fn create_schema(name: &str) -> String {
+    format!("CREATE DATABASE IF NOT EXISTS {}", MySql::quoted(name))
+}
+
 async fn migrate_locked(
     conn: &mut MySqlConnection,
     tables: &Tables,
     database: &str,
 ) -> Result<(), MigrationError> {
-    if tables.schema_name().is_some() {
-        let create = format!("CREATE DATABASE IF NOT EXISTS {}", MySql::quoted(database));
-        run::<MySql>(conn, create).await?;
+    if let Some(name) = tables.schema_name() {
+        run::<MySql>(conn, create_schema(name)).await?;
     }
     // The table of claims is created first, so an interrupted migration cannot have left the others without it.
     let [claims, consumers] =

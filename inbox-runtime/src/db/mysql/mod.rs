@@ -53,6 +53,10 @@ impl Storage for MySql {
         migrate::migrate(conn, tables).await
     }
 
+    fn schema_sql(name: &str) -> Option<String> {
+        Some(migrate::create_schema(name))
+    }
+
     async fn inspect(
         conn: &mut MySqlConnection,
         tables: &Tables,

@@ -8,7 +8,7 @@ use super::citus::layout::Layout;
 use super::citus::objects::{COLOCATE, TWO_PHASE, script};
 use super::inspect::resolve_schema;
 use super::session::BEGIN_TO_READ;
-use crate::db::driver::query::{Query, run};
+use crate::db::driver::query::run;
 use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 
 pub(super) const FILES: Files = [include_str!("../../../migrations/postgres/0001_inbox.sql")];
@@ -25,6 +25,7 @@ pub(super) async fn migrate(
     tables: &Tables,
 ) -> Result<(), MigrationError> {
     let mut tx = conn.begin_with(BEGIN_TO_READ).await?;
+    let configured_schema = tables.schema_name();
     let schema = resolve_schema(&mut tx, tables).await?;
     let tables = tables.clone().schema(schema.as_str());
     let layout = Layout::read(&mut tx, &tables).await?;
@@ -40,12 +41,8 @@ pub(super) async fn migrate(
     let missing = pending::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
     if !missing.is_empty() {
         run::<Postgres>(&mut tx, LOCK).await?;
-        // Even with IF NOT EXISTS, CREATE SCHEMA needs a privilege on the database.
-        let find = Query::<Postgres>::new("SELECT 1 FROM pg_namespace WHERE nspname = $1");
-        let find = find.text(schema.as_str());
-        if find.optional(&mut tx).await?.is_none() {
-            let create = format!("CREATE SCHEMA {}", Postgres::quoted(&schema));
-            run::<Postgres>(&mut tx, create).await?;
+        if let Some(name) = configured_schema {
+            run::<Postgres>(&mut tx, create_schema(name)).await?;
         }
         apply::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
     }
@@ -58,4 +55,13 @@ pub(super) async fn migrate(
         }
     }
     Ok(tx.commit().await?)
+}
+
+/// Avoids `CREATE SCHEMA IF NOT EXISTS`, which needs a privilege on the database even if the schema exists.
+/// A name can contain `$$`, but no quote.
+pub(super) fn create_schema(name: &str) -> String {
+    let name = Postgres::quoted(name);
+    format!(
+        "DO 'BEGIN IF to_regnamespace(''{name}'') IS NULL THEN CREATE SCHEMA {name}; END IF; END'"
+    )
 }

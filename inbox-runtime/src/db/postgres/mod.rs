@@ -76,6 +76,10 @@ impl Storage for Postgres {
         migrate::migrate(conn, tables).await
     }
 
+    fn schema_sql(name: &str) -> Option<String> {
+        Some(migrate::create_schema(name))
+    }
+
     fn colocation_sql(tables: &Tables) -> Option<[String; 2]> {
         Some([objects::TWO_PHASE, objects::COLOCATE].map(|file| objects::script(file, tables)))
     }

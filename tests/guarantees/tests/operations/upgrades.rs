@@ -228,6 +228,31 @@ mod postgres_only {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn the_printed_migration_creates_its_schema_only_if_that_is_missing() {
+        let sandbox = Postgres::fresh(6).await;
+        let (role, pool) = ordinary_role(&sandbox).await;
+        let create = format!(r#"CREATE SCHEMA "Owned" AUTHORIZATION {role}"#);
+        sandbox.run(&create).await;
+        for (schema, pool) in [("my-app", &sandbox.pool), ("Owned", &pool)] {
+            let tables = Tables::default().schema(schema);
+            Postgres::run(pool, &migration_sql::<Postgres>(&tables).unwrap().concat()).await;
+            let inbox = postgres::builder(&sandbox, pool).tables(tables);
+            inbox.build().await.unwrap();
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_printed_migration_creates_its_database_on_mysql() {
+        let (sandbox, name) = (sqlx::MySql::fresh(6).await, unique("printed"));
+        let tables = Tables::default().schema(&name);
+        let printed = migration_sql::<sqlx::MySql>(&tables).unwrap().concat();
+        sandbox.run(&printed).await;
+        let inbox = mysql::builder(&sandbox, &sandbox.pool).tables(tables);
+        inbox.build().await.unwrap();
+        sandbox.run(&format!("DROP DATABASE {name}")).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_role_without_ddl_privileges_starts_if_no_migration_is_pending() {
         let sandbox = Postgres::fresh(2).await;
         let (_, pool) = ordinary_role(&sandbox).await;
