@@ -275,7 +275,11 @@ impl Queue {
             message.deliveries += 1;
             subscription.issued += 1;
             let token = SettleToken::new(token_number(id, subscription.issued));
-            let delivery = Delivery::new(message.envelope.clone(), token)
+            let mut envelope = message.envelope.clone();
+            if !subscription.capabilities.has_broker_ids {
+                envelope.broker_id = None;
+            }
+            let delivery = Delivery::new(envelope, token)
                 .redelivered(earlier > 0)
                 .earlier_deliveries(
                     subscription

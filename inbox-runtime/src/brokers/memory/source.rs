@@ -69,6 +69,7 @@ impl MemorySource {
     /// no settle window.
     ///
     /// - Without a [`max_delay`](Capabilities::max_delay), the delay of a nack is ignored.
+    /// - Without [`has_broker_ids`](Capabilities::has_broker_ids()), a message is delivered without its broker id.
     /// - With a [`settle_window`](Capabilities::settle_window), a delivery that is not settled in time is revoked and
     ///   redelivered.
     /// - With a [`lease`](Capabilities::lease), the unacknowledged messages of a disconnected source are redelivered

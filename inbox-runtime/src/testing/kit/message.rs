@@ -9,6 +9,8 @@ use serde::de::DeserializeOwned;
 /// If the handler has an `on` option, also set the [message type](Envelope::message_type()).
 /// The id is also the [broker id](Envelope::broker_id()), for handlers that identify messages by that.
 ///
+/// If the source reads the id from the payload or a header, pass a copy of a real message to [`Envelope::new`] instead.
+///
 /// # Panics
 ///
 /// Panics if `body` cannot be serialized as JSON.

@@ -144,6 +144,11 @@ on_each_database_tiered!(
                 Envelope::new("{}").message_type("Placed"),
                 "or locate it with `SourceConfig::new(source).id(place)`",
             ),
+            // RabbitMQ has no broker ids, so they are no remedy.
+            (
+                Envelope::new("[]").message_type("Placed").broker_id("1"),
+                "if the producer sends none, combine fields",
+            ),
         ] {
             let outcome = format!("{:?}", inbox.deliver(message).await);
             assert!(outcome.contains(expected), "{expected}: {outcome}");
