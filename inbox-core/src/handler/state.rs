@@ -94,13 +94,19 @@ impl StateMap {
             .get(&TypeId::of::<T>())
             .and_then(|(_, value)| value.downcast_ref())
     }
+
+    /// Returns the names of the values' types, in alphabetical order.
+    #[must_use]
+    pub fn type_names(&self) -> Vec<&'static str> {
+        let mut names = Vec::from_iter(self.0.values().map(|(name, _)| *name));
+        names.sort_unstable();
+        names
+    }
 }
 
 impl fmt::Debug for StateMap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_set()
-            .entries(self.0.values().map(|(name, _)| name))
-            .finish()
+        f.debug_set().entries(self.type_names()).finish()
     }
 }
 

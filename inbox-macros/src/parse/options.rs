@@ -38,7 +38,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     },
     AttrOption {
         name: "id",
-        example: r#"id = "message_id""#,
+        example: r#"id = "payload:/event_id""#,
         default: "`\"message_id\"`",
         parts: &[],
     },

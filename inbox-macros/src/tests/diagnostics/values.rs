@@ -30,6 +30,12 @@ fn a_string_is_a_plain_literal() {
         "`timeout` takes a string literal",
         r#"for example, `timeout = "30s"`"#,
     );
+    assert_values(
+        "id = $",
+        &["order.event_id"],
+        "`id` takes a string literal",
+        r#"for example, `id = "payload:/event_id"`"#,
+    );
 }
 
 #[test]

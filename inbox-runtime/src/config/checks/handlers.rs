@@ -94,8 +94,16 @@ fn handler_problems<Db: InboxDatabase>(
         problems.push(error.to_string());
     }
     for missing in candidate.requirements.missing(&config.state) {
+        let given = config.state.type_names();
+        let remedy = match given.is_empty() {
+            true => "add `.state(value)`".to_owned(),
+            false => format!(
+                "`.state(..)` was given {}, so take exactly such a type, or add another `.state(value)`",
+                list(given.into_iter())
+            ),
+        };
         problems.push(format!(
-            "it needs `State<{}>`, which was not provided; add `.state(value)`",
+            "it needs `State<{}>`, which was not provided; {remedy}",
             missing.type_name()
         ));
     }

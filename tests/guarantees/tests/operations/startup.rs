@@ -272,7 +272,10 @@ on_each_database_tiered!(
                 here,
             ],
         );
-        assert_reported(&refused, &["::with_state`", here, "State<", "Absent"]);
+        assert_reported(
+            &refused,
+            &["::with_state`", here, "State<", "Absent", "was given `u8`"],
+        );
         assert_reported(&refused, &["::from_nowhere`", here, "`oders`", "`orders`"]);
         assert_reported(
             &refused,
