@@ -1,13 +1,14 @@
-use inbox_runtime::testing::{TestInbox, TestOutcome, message};
+use inbox_runtime::Envelope;
+use inbox_runtime::testing::{TestInbox, TestOutcome};
 
 use super::*;
 
 #[sqlx::test]
 async fn an_order_is_charged_once(pool: PgPool) -> sqlx::Result<()> {
     sqlx::raw_sql(TABLES).execute(&pool).await?;
-    let inbox = TestInbox::start(&pool, |inbox| inbox.register(charge::handler())).await;
-    let body = serde_json::json!({ "account": "ada", "cents": 4200 });
-    let order = |n| message(format!("order-{n}"), &body).message_type("OrderPlaced");
+    let inbox = TestInbox::start(&pool, |inbox| configure(inbox, "amqp://unused")).await;
+    let real = r#"{"event_id": "e-1", "type": "OrderPlaced", "account": "ada", "cents": 4200}"#;
+    let order = |n| Envelope::new(real.replace("e-1", &format!("e-{n}")));
 
     assert_eq!(inbox.deliver(order(0)).await, TestOutcome::Processed);
     assert_eq!(inbox.deliver(order(0)).await, TestOutcome::Duplicate);
@@ -21,11 +22,10 @@ async fn an_order_is_charged_once(pool: PgPool) -> sqlx::Result<()> {
 // Fails if a consumer is renamed, receives different messages, or reads ids from another place.
 #[tokio::test]
 async fn the_manifest_is_unchanged() -> sqlx::Result<()> {
-    let pool = PgPool::connect_lazy("postgres://unused")?;
+    let inbox = Inbox::builder(PgPool::connect_lazy("postgres://unused")?);
     assert_eq!(
-        configure(pool, &RabbitMq::new("amqp://unused")).manifest(),
-        "consumer=billing source=orders type=OrderPlaced \
-         id=cloudevents,property,header:message-id,header:x-message-id\n"
+        configure(inbox, "amqp://unused").manifest(),
+        "consumer=billing source=orders type=OrderPlaced id=payload:/event_id\n"
     );
     Ok(())
 }

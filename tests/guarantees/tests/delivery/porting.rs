@@ -1,4 +1,4 @@
-//! The service, the test and the SQL in the guide's chapter "Porting a consumer".
+//! The service and the SQL in the guide's chapter "Porting a consumer".
 
 use inbox_guarantees::TestDatabase as _;
 use inbox_runtime::brokers::rabbitmq::RabbitMq;
@@ -6,7 +6,7 @@ use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{
     Envelope, Inbox, InboxBuilder, Outcome, Place, SourceConfig, Tx, inbox_handler,
 };
-use sqlx::{PgPool, Postgres};
+use sqlx::Postgres;
 
 const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/porting.md");
 
@@ -43,7 +43,11 @@ fn configure(inbox: InboxBuilder<Postgres>, source: SourceConfig) -> InboxBuilde
         .ignore("courier.moved")
 }
 
-async fn a_job_is_assigned_once(pool: PgPool) {
+#[tokio::test]
+async fn a_job_is_assigned_once() {
+    let sandbox = Postgres::fresh(10).await;
+    sandbox.run(repository::TABLES).await;
+    let pool = sandbox.pool.clone();
     let source = SourceConfig::new(RabbitMq::new("amqp://unused").queue("couriers"));
     let inbox = TestInbox::start(&pool, |inbox| configure(inbox, source.clone())).await;
     let taken = |n| {
@@ -60,7 +64,10 @@ async fn a_job_is_assigned_once(pool: PgPool) {
 #[test]
 fn the_guide_has_this_code() {
     let items = include_str!("porting.rs").split("\n\n");
-    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
+    for item in items
+        .skip(3)
+        .take_while(|it| !it.starts_with("#[tokio::test]"))
+    {
         assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
     }
 }
@@ -82,13 +89,6 @@ mod repository {
         insert.bind(job).bind(id).execute(&mut *conn).await?;
         set_status(conn, id, "busy").await
     }
-}
-
-#[tokio::test]
-async fn the_ported_service_passes_its_test() {
-    let sandbox = Postgres::fresh(10).await;
-    sandbox.run(repository::TABLES).await;
-    a_job_is_assigned_once(sandbox.pool.clone()).await;
 }
 
 #[inbox_handler(consumer = "dispatch")]
