@@ -453,11 +453,6 @@ impl Source for RabbitMqSource {
                 .conflicts(&connection, &self.queue, rejection)
                 .await?;
         }
-        // Not a warning, because no setting or permission could remove it.
-        tracing::info!(
-            queue = self.queue,
-            "not checked: expiry and limits that a policy sets, because AMQP does not show policies"
-        );
         broker_info.capabilities.redelivers_in_order = self.redelivers_in_order(&queue, limits);
         Ok(queue
             .add_warnings(broker_info)
