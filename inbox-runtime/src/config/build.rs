@@ -86,7 +86,10 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                 tracing::info!("subscription: {entry}");
             }
             let namespace = namespace(&config, &inspection.statements).await?;
-            tracing::info!("namespace: {namespace}");
+            tracing::info!(
+                namespace,
+                "set this namespace if you ever restore without the inbox's tables"
+            );
             let session_config = SessionConfig::new(inspection.statements).publishing(
                 namespace,
                 config.tenant_header(),
