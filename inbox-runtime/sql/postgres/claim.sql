@@ -169,9 +169,9 @@ SELECT message_id, 'parked', 0, 0 FROM {messages}
 WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status NOT IN ('done', 'dead', 'stopped');
 
 -- name: existing
--- Confirms duplicates. Returns the id, the payload hash, the age in microseconds and the type of each claim that exists.
--- If the server has synchronous standbys, a claim can be visible before they have it. The last column then writes to
--- the WAL, which makes the COMMIT wait for them.
+-- Confirms duplicates. Returns the id, the payload hash, the age in microseconds and the type of each claim that
+-- exists. If the server has synchronous standbys, a claim can be visible before they have it. The last column then
+-- writes to the WAL, which makes the COMMIT wait for them.
 PREPARE {name} (text[], text) AS
 SELECT message_id, encode(payload_hash, 'hex'),
     (date_part('epoch', statement_timestamp() - received_at) * 1000000)::bigint, message_type,

@@ -71,8 +71,8 @@ pub struct Status {
     /// The sources of those consumers, by name. A queue appears once, even if processes have different names for it.
     /// Different queues with the same name are numbered, as in `orders (2)`.
     pub sources: BTreeMap<String, SourceStatus>,
-    /// The processes that reported in the last ten minutes or [may hold deliveries](ProcessStatus::may_hold_deliveries),
-    /// running ones first.
+    /// The processes that reported in the last ten minutes or
+    /// [may hold deliveries](ProcessStatus::may_hold_deliveries), running ones first.
     pub processes: Vec<ProcessStatus>,
     /// Table statistics, which may be up to ten minutes old. Empty if a Citus worker node is down and none are that
     /// recent.

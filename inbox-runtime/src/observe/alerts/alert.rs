@@ -107,8 +107,8 @@ pub enum AlertKind {
     /// A source is unreachable.
     SourceDown,
     /// Three processes of a consumer, one after another, have ended without a shutdown within ten minutes, each less
-    /// than two minutes after its start. The alert clears when a later one has run for two minutes, or ten minutes after
-    /// the last end.
+    /// than two minutes after its start. The alert clears when a later one has run for two minutes, or ten minutes
+    /// after the last end.
     CrashLoop,
     /// The status lacks evidence: the last process of a consumer or a source has stopped reporting without a shutdown,
     /// no process reports at all, or none has counted the rows for two minutes.

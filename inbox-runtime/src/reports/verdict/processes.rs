@@ -55,7 +55,8 @@ pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
     }
     if gone.is_empty() && !reports.iter().any(is_present) {
         let Some(last) = reports.first() else {
-            let detail = AlertDetail::new("no process has reported in the last hour, so the state of the consumers is unknown")
+            let symptom = "no process has reported in the last hour, so the state of the consumers is unknown";
+            let detail = AlertDetail::new(symptom)
                 .remedy("start one, and check that its reports are not turned off with `report_interval(None)`");
             return vec![about("", AlertKind::NotReporting, None, detail)];
         };

@@ -157,15 +157,15 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         self.run_sent(sent).await
     }
 
-    /// Delivers the [local messages](crate::guide::local_messages) that are due in the outbox, as a relay would, and runs
-    /// their handlers. Returns their outcomes, in the order in which they were published.
+    /// Delivers the [local messages](crate::guide::local_messages) that are due in the outbox, as a relay would, and
+    /// runs their handlers. Returns their outcomes, in the order in which they were published.
     ///
     /// The local messages that those handlers publish wait for the next call.
     ///
     /// # Panics
     ///
-    /// Panics if a destination is not a consumer of this inbox with a local source, or if none of its handlers takes the
-    /// message's type. In production, such a message would wait.
+    /// Panics if a destination is not a consumer of this inbox with a local source, or if none of its handlers takes
+    /// the message's type. In production, such a message would wait.
     ///
     /// # Examples
     ///
@@ -209,7 +209,8 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
         self.run_sent(sent).await
     }
 
-    /// Runs the handlers, and returns the outcome of each message. Each comes with its outcomes from before it was sent.
+    /// Runs the handlers, and returns the outcome of each message. Each comes with its outcomes from before it was
+    /// sent.
     async fn run_sent(
         &self,
         sent: Vec<(Vec<TestOutcome>, &Route<Db>, Envelope)>,

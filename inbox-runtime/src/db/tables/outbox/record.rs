@@ -122,8 +122,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             .await
     }
 
-    /// Deletes local messages that were [recorded](Self::record) as sent. The messages table now has the only copies, so
-    /// no resend, erasure or purge has to consider these.
+    /// Deletes local messages that were [recorded](Self::record) as sent. The messages table now has the only copies,
+    /// so no resend, erasure or purge has to consider these.
     pub(crate) async fn remove_delivered(&mut self, rows: &[i64]) -> sqlx::Result<()> {
         if rows.is_empty() {
             return Ok(());
