@@ -47,7 +47,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         letter: &DeadLetter<'_>,
         existing: ExistingEntry,
     ) -> sqlx::Result<()> {
-        // The claim keeps its old hash until a forced collision has run, but copies must not reopen that entry.
+        // The claim keeps the first message's hash, but the copies of a forced collision must not reopen its entry.
         if letter.reason == DeadLetterReason::Collision && letter.rerun.is_none() {
             let forced = Query::<Db>::new(format!(
                 "SELECT id FROM {} WHERE entry_key = $1 AND replayed_at IS NOT NULL AND rerun IS NOT NULL",

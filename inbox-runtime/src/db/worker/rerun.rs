@@ -49,7 +49,10 @@ pub(in crate::db) async fn lock<Db: Claiming>(
     Ok(ClaimOutcome::Duplicate)
 }
 
-/// Writes the rerun's name, its type, its payload hash and the transaction's nonce to a [locked](lock) claim.
+/// Writes the rerun's name and the transaction's nonce to a [locked](lock) claim.
+///
+/// The type and the payload hash stay those of the first message. After a forced collision, nothing else would show
+/// that it has run, whereas the second one has its dead letter.
 ///
 /// The claim's retention starts again, so that a purge that is waiting for the lock does not delete the name.
 pub(in crate::db) async fn record<Db: Purging>(
@@ -62,14 +65,9 @@ pub(in crate::db) async fn record<Db: Purging>(
     let received_at = time_literal::<Db>(key.created_at.max(Some(Db::now(conn).await?)));
     for (table, by_key) in key.locations::<Db>(Db::table_names(statements)) {
         let update = key.query::<Db>(format!(
-            "UPDATE {table} SET rerun = $3, payload_hash = $4, claim_nonce = $5, message_type = $6, \
-             received_at = {received_at} WHERE {by_key}"
+            "UPDATE {table} SET rerun = $3, claim_nonce = $4, received_at = {received_at} WHERE {by_key}"
         ));
-        let update = update
-            .text(claim.rerun)
-            .bytes(claim.payload_hash.as_bytes())
-            .integer(mark.nonce)
-            .text(claim.message_type.as_deref());
+        let update = update.text(claim.rerun).integer(mark.nonce);
         if update.uncached().execute(conn).await? > 0 {
             return Ok(());
         }

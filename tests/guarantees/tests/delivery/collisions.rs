@@ -248,9 +248,9 @@ on_each_database_tiered!(
             "the other collision does not hold it back"
         );
         assert_eq!(kept(&sandbox).await, ["m-1:8"]);
-        // The id now belongs to the replayed payload.
+        // Both messages that have run are still recognized.
         deliver(&sandbox, register(), false, [order("m-1"), other("m-1", 7)]).await;
-        assert_eq!(kept(&sandbox).await, ["m-1:100", "m-1:8"]);
+        assert_eq!(kept(&sandbox).await, ["m-1:8"]);
         assert_eq!(sandbox.ledger_rows("m-1").await, 2);
     }
 
@@ -469,6 +469,29 @@ on_each_database_tiered!(
                 panic!("{report:?}");
             };
             assert!(!error.to_string().contains("--force"), "{error}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn copies_of_both_messages_are_recognized_after_a_forced_collision() {
+        for is_stored in [false, true] {
+            let sandbox = Db::fresh(10).await;
+            let letters = sandbox.admin().await.dead_letters();
+            let running = reading(&sandbox, "property", is_stored).start().await;
+            for is_forced in [false, true] {
+                if is_forced {
+                    let id = letters.list(&Filter::new()).await.unwrap().entries[0].id;
+                    letters.force_replay(id).await.unwrap();
+                    sandbox.until_count(2, "ledger").await;
+                }
+                for message in [order("m-1"), other("m-1", 7)] {
+                    sandbox.publish(message);
+                    until_idle(&sandbox).await;
+                }
+            }
+            running.stop().await;
+            assert_eq!(open_letters(&sandbox).await, [""; 0]);
+            assert_eq!(sandbox.balance("acc-1").await, 107);
         }
     }
 
