@@ -14,7 +14,7 @@ use crate::admin::{AdminError, CanChange};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{
     Claim, ClaimKey, ClaimOutcome, Claims, ConsumerRow, DeadLetterEntry, DeadLetterReason,
-    InboxDatabase, Requeued, Session,
+    ExistingClaim, InboxDatabase, Requeued, Session,
 };
 
 /// Whether a replay runs a message that was or may have been processed.
@@ -136,17 +136,23 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         entries: &[DeadLetterEntry],
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
-        let key_of = |entry| force.key(entry);
         entries
             .iter()
             .try_for_each(|entry| check_force(entry, force))?;
-        let keys = Vec::from_iter(entries.iter().filter_map(key_of));
+        let keys = Vec::from_iter(entries.iter().filter_map(|entry| force.key(entry)));
         let rerun = entries.first().and_then(|entry| rerun_name(entry, force));
-        if keys.is_empty() {
+        let mut has_keys = !keys.is_empty();
+        if !has_keys {
             self.admin.begin(session).await?;
-        } else if !self.claim(session, entries, keys, rerun.as_deref()).await? {
-            return Ok(ReplayOutcome::Duplicate);
+        } else if let Some(claim) = self.claim(session, entries, keys, rerun.as_deref()).await? {
+            self.admin.begin(session).await?;
+            if rerun.is_some() || !is_of_another(session, &claim, &entries[0]).await? {
+                return Ok(ReplayOutcome::Duplicate);
+            }
+            // Like that of a collision, its id is read again.
+            has_keys = false;
         }
+        let key_of = |entry| force.key(entry).filter(|_| has_keys);
         // All dead letters are locked before the first message is queued, which takes the order lock.
         let mut all_locked = Vec::new();
         for entry in entries {
@@ -188,8 +194,11 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             |entry| ClaimKey::of_dead_letter(entry).filter(|_| DeadLetterEntry::is_open(entry));
         let keys = Vec::from_iter(entries.iter().filter_map(key_of));
         // The claim keeps other processes from parking or dead-lettering a message with this id.
-        let is_claimed =
-            !keys.is_empty() && self.claim(session, entries, keys.clone(), None).await?;
+        let is_claimed = !keys.is_empty()
+            && self
+                .claim(session, entries, keys.clone(), None)
+                .await?
+                .is_none();
         if !is_claimed {
             self.admin.begin(session).await?;
         }
@@ -251,15 +260,15 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         entry.ok_or(AdminError::DeadLetterNotFound { id })
     }
 
-    /// Begins a transaction by claiming the messages. Returns `false`, with no transaction open, for a single
-    /// duplicate.
+    /// Begins a transaction by claiming the messages. If a single one has a claim already, returns that, with no
+    /// transaction open.
     async fn claim(
         &self,
         session: &mut Session<Db>,
         entries: &[DeadLetterEntry],
         mut keys: Vec<ClaimKey<'_>>,
         rerun: Option<&str>,
-    ) -> Result<bool, AdminError> {
+    ) -> Result<Option<ExistingClaim>, AdminError> {
         // The claims are never committed, so their content does not matter.
         let empty = Envelope::default();
         keys.sort_unstable_by_key(|key| key.message_id.encoded());
@@ -275,7 +284,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             .iter()
             .filter(|it| matches!(it, ClaimOutcome::Won { .. }));
         if won.count() == keys.len() {
-            return Ok(true);
+            return Ok(None);
         }
         // Confirming a duplicate commits, which must never happen to the other claims of a group.
         if keys.len() == 1 {
@@ -284,13 +293,23 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
                 "reading the claim",
                 session.skip(&keys, None),
             );
-            if matches!(confirming.await?.0[..], [Some(_)]) {
-                return Ok(false);
+            if let Some(claim) = confirming.await?.0.pop().flatten() {
+                return Ok(Some(claim));
             }
         }
         // For a single message, a purge removed the claim in between, or a trigger suppresses claims.
         Err(AdminError::busy(&subject_of(entries), None))
     }
+}
+
+/// Returns `true` if another message took the id of an open dead letter, for example while that was parked.
+async fn is_of_another<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    claim: &ExistingClaim,
+    entry: &DeadLetterEntry,
+) -> sqlx::Result<bool> {
+    let letter = session.dead_letters().read(entry.id.0).await?;
+    Ok(letter.is_some_and(|it| it.entry.is_open() && claim.differs_from_letter(&it)))
 }
 
 /// Returns `true` if `entry` can share a transaction with `group`, which is not empty.

@@ -207,8 +207,8 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
     /// mode, the message runs before the other waiting messages with the same ordering key.
     ///
-    /// The id of a `collision` or a `blocked` dead letter is read again too, and these keep no order. If the id still
-    /// belongs to another message, the dead letter reopens.
+    /// The id is also read again for a `collision`, a `blocked` dead letter, and any other whose id a different message
+    /// has claimed. These keep no order. If the id still belongs to that message, the dead letter reopens.
     ///
     /// `id` is the dead letter's id, not the message id.
     ///

@@ -4,14 +4,15 @@ use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::__internal::{PayloadHash, StoredId};
+use inbox_core::Envelope;
 
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, time_literal};
 use crate::db::driver::query::{Driver, Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::from_micros;
-use crate::db::values::content::Content;
-use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
+use crate::db::values::content::{Content, Received};
+use crate::db::values::dead_letter::{DeadLetterDetails, DeadLetterEntry, DeadLetterReason};
 use crate::db::values::failure_text::storable;
 
 /// The columns that identify a message in each table.
@@ -322,6 +323,13 @@ impl ExistingClaim {
     pub(crate) fn differs_from(&self, content: Content<'_>) -> bool {
         content.has_other_type(self.message_type.as_deref())
             || PayloadHash::of(&content.original.payload).differs_from(self.payload_hash.as_deref())
+    }
+
+    /// Like [`differs_from`](Self::differs_from), for the message of a dead letter.
+    pub(crate) fn differs_from_letter(&self, letter: &DeadLetterDetails) -> bool {
+        let mut received = Received::new(Envelope::new(letter.payload.clone()));
+        received.recorded_type = letter.entry.message_type.as_deref().map(Box::from);
+        self.differs_from(received.content())
     }
 }
 

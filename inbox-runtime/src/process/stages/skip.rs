@@ -86,8 +86,7 @@ fn compare<Db: InboxDatabase>(
         let meters = &group.handler.counters.meters;
         meters.record_duplicate(claim.age, cx.settings.retention.processed);
         // A rerun is recognized by its name. That of a forced collision never has the claim's payload.
-        let differs =
-            member.message.rerun().is_none() && claim.differs_from(member.message.content);
+        let differs = member.message.rerun.is_none() && claim.differs_from(member.message.content);
         if member.message.collides(differs) {
             if is_single {
                 return Err(Abort::Collision);

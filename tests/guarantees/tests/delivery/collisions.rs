@@ -495,6 +495,34 @@ on_each_database_tiered!(
         }
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_letter_is_not_called_processed_because_another_message_has_claimed_its_id() {
+        let sandbox = Db::fresh(10).await;
+        let admin = sandbox.admin().await;
+        let running = reading(&sandbox, "payload:/account", false).start().await;
+        for message in [order("m-1"), other("m-2", 7)] {
+            sandbox.deliver(message).await;
+        }
+        // This is what remains if m-2 was parked, overtaken by m-1, and then canceled.
+        let cancel = "UPDATE inbox_dead_letters SET reason = 'canceled'";
+        sandbox.run(cancel).await;
+        running.stop().await;
+
+        let corrected = || reading(&sandbox, "property", false);
+        accept_ids(&admin, &corrected().build().await.unwrap_err()).await;
+        let running = corrected().start().await;
+        let billing = Filter::new().consumer("billing");
+        let report = admin.dead_letters().replay_all(&billing, drop).await;
+        assert_eq!(
+            report.unwrap().to_string(),
+            "1 changed, 0 skipped, 0 failed"
+        );
+        until_idle(&sandbox).await;
+        running.stop().await;
+        sandbox.assert_stored_once("m-2").await;
+        assert_eq!(sandbox.balance("acc-1").await, 107);
+    }
+
     /// Fails while another process waits to claim a different payload with the same id, which it then processes.
     #[inbox_handler(consumer = "billing", timeout = "50s", max_attempts = 3)]
     async fn fail_before_another(
