@@ -2,7 +2,7 @@
 
 use inbox_core::schema::InvalidTableNames;
 
-use crate::db::{MessageRecord, RerunRecord};
+use crate::db::{BlockingSession, MessageRecord, RerunRecord};
 
 /// An error from an [`Admin`](super::Admin) method.
 ///
@@ -209,6 +209,16 @@ pub enum AdminError {
         /// The database's error, if there was one.
         #[source]
         source: Option<sqlx::Error>,
+    },
+    /// Reading the tables takes too long, and the inbox is waiting for a lock, as during a blocked migration of its
+    /// own tables.
+    #[error(
+        "the inbox's tables cannot be read: {session}; ask its owner to end that transaction, or use \
+         `pg_terminate_backend`"
+    )]
+    Locked {
+        /// The session that holds the lock.
+        session: BlockingSession,
     },
     /// The COMMIT timed out or lost its connection, so the change may or may not have been made.
     #[error(

@@ -4,13 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryFutureExt as _};
 use inbox_core::__internal::Isolation;
 use inbox_core::schema::Tables;
 use sqlx::Pool;
 use tokio::sync::Mutex;
 
+use super::locked::unless_locked;
 use super::pool::UncachedPool;
 use super::validate::check_name;
 use super::{AdminError, CanChange, Operator, ReadOnly, Role};
@@ -118,7 +119,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// # Errors
     ///
     /// Returns [`AdminError::InvalidSchema`] if the tables are missing or outdated, or if the database fails the
-    /// startup checks. Also returns an error if a table name is invalid or a query fails.
+    /// startup checks. Also returns an error if a table name is invalid, a query fails, or the tables are
+    /// [locked](AdminError::Locked).
     pub async fn open(pool: Pool<Db>, tables: &Tables) -> Result<Self, AdminError> {
         tables.check()?;
         let options = InspectOptions {
@@ -129,9 +131,10 @@ impl<Db: InboxDatabase> Admin<Db> {
         };
         let mut conn = ConnectionGuard::acquire(&pool).await?;
         let inspecting = Db::inspect(&mut conn.conn, tables, &options);
+        let inspecting = unless_locked(&pool, tables, inspecting.err_into().boxed());
         let inspection = match without_statement_cache(inspecting).await {
             // The connection does not match the configuration.
-            Err(sqlx::Error::Configuration(problem)) => {
+            Err(AdminError::Database(sqlx::Error::Configuration(problem))) => {
                 let problems = vec![problem.to_string()];
                 return Err(AdminError::InvalidSchema { problems });
             }

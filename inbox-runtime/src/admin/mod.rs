@@ -21,6 +21,7 @@ mod handle;
 mod handlers;
 mod history;
 mod installation;
+mod locked;
 mod lost_partitions;
 mod messages;
 mod outbox;

@@ -71,7 +71,11 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         let threshold = slow.map(|it| facts.threshold(consumer_of(it))).min();
         let min_age = threshold.map_or(OLD_SNAPSHOT, |it| it.min(OLD_SNAPSHOT));
         let reading = self.read(move |conn, statements| {
-            Box::pin(Db::blocking_sessions(conn, *statements, min_age))
+            Box::pin(Db::blocking_sessions(
+                conn,
+                &Db::table_names(statements).plain,
+                min_age,
+            ))
         });
         // The role may not be allowed to read the server's views. The alerts hold without them.
         let mut sessions = reading.await.unwrap_or_default();

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
+use super::locked::unless_locked;
 use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats};
 use crate::db::{
     BlockingSession, ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished,
@@ -153,7 +154,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     ///
     /// # Errors
     ///
-    /// Returns an error if a query fails.
+    /// On PostgreSQL, returns [`AdminError::Locked`] after waiting ten seconds for a lock. Also returns an error if a
+    /// query fails.
     ///
     /// # Examples
     ///
@@ -168,6 +170,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// # Ok(()) }
     /// ```
     pub async fn status(&self) -> Result<Status, AdminError> {
+        let tables = &Db::table_names(self.statements()).plain;
+        let reading = |pool| unless_locked(pool, tables, self.read_status().boxed());
+        self.pool.with(reading).await
+    }
+
+    async fn read_status(&self) -> Result<Status, AdminError> {
         let node_alert = self.node_alert().await?;
         let now = self.now().await?;
         let mut reports = self.reports::<ProcessReport>(u32::MAX).await?;

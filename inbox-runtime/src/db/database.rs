@@ -164,7 +164,7 @@ pub(crate) trait Storage:
     /// Returns a session that blocks the inbox, and one whose snapshot has reached `min_age`, if the server can tell.
     fn blocking_sessions(
         _conn: &mut Self::Connection,
-        _statements: &Self::Statements,
+        _tables: &Tables,
         _min_age: Duration,
     ) -> impl Future<Output = sqlx::Result<Vec<BlockingSession>>> + Send {
         ready(Ok(Vec::new()))

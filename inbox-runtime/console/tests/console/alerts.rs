@@ -513,6 +513,27 @@ async fn update_accounts(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> sqlx::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_status_names_the_session_that_locks_one_of_its_own_tables() {
+    let sandbox = Postgres::fresh(4).await;
+    let admin = sandbox.admin().await;
+    let mut migration = sandbox.pool.begin().await.unwrap();
+    let lock = sqlx::query("LOCK TABLE inbox_messages");
+    lock.execute(&mut *migration).await.unwrap();
+    let select = sqlx::query_scalar("SELECT pg_backend_pid()");
+    let holder: i32 = select.fetch_one(&mut *migration).await.unwrap();
+    // The CLI already waits while it opens the tables.
+    let both = async { tokio::join!(inbox(&sandbox.url, "status", 2), admin.status()) };
+    let ended = tokio::time::timeout(Duration::from_mins(2), both).await;
+    let (printed, status) = ended.expect("the status is still waiting");
+    for text in [printed, status.unwrap_err().to_string()] {
+        assert!(
+            text.contains(&format!("process id {holder} holds")),
+            "{text}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_first_lines_name_what_is_stuck_the_session_behind_a_blocked_migration_and_the_remedy()
 {
     let sandbox = Postgres::fresh(12).await;

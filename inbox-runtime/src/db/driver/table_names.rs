@@ -22,7 +22,7 @@ pub(crate) struct TableNames {
     /// If the claims are distributed: the function that returns the value of their `tenant` column for a message id.
     pub(in crate::db) tenant: Option<String>,
     /// The unquoted names, with the resolved schema.
-    pub(in crate::db) plain: Tables,
+    pub(crate) plain: Tables,
 }
 
 impl TableNames {

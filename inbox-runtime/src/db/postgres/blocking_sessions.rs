@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use inbox_core::__internal::Backend as _;
+use inbox_core::schema::{TableKind, Tables};
 use sqlx::{PgConnection, Postgres};
 
-use super::dialect::Statements;
 use super::literals;
 use crate::db::driver::dialect::{Dialect as _, age, list};
 use crate::db::driver::query::all_rows;
@@ -18,22 +19,22 @@ const MANY_TRANSACTIONS: u32 = 10_000;
 
 pub(super) async fn find(
     conn: &mut PgConnection,
-    statements: &Statements,
+    tables: &Tables,
     min_age: Duration,
 ) -> sqlx::Result<Vec<BlockingSession>> {
-    let tables = Postgres::table_names(statements);
-    let tables = list(
-        [
-            &tables.processed,
-            &tables.partitioned,
-            &tables.messages,
-            &tables.attempts,
-            &tables.dead_letters,
-            &tables.steps,
-            &tables.locks,
-        ],
-        |table| format!("to_regclass({})", literals::text(table.as_str())),
-    );
+    let kinds = [
+        TableKind::Processed,
+        TableKind::Partitioned,
+        TableKind::Messages,
+        TableKind::Attempts,
+        TableKind::DeadLetters,
+        TableKind::Steps,
+        TableKind::Locks,
+    ];
+    let tables = list(kinds, |kind| {
+        let table = Postgres::quoted_table(tables, kind);
+        format!("to_regclass({})", literals::text(table.as_str()))
+    });
     let columns = format!(
         "NULLIF(pid, 0) AS process, NULLIF(application_name, '') AS application, {} AS age_micros",
         age::<Postgres>("xact_start")

@@ -113,10 +113,10 @@ impl Storage for Postgres {
 
     async fn blocking_sessions(
         conn: &mut PgConnection,
-        statements: &dialect::Statements,
+        tables: &Tables,
         min_age: Duration,
     ) -> sqlx::Result<Vec<BlockingSession>> {
-        blocking_sessions::find(conn, statements, min_age).await
+        blocking_sessions::find(conn, tables, min_age).await
     }
 
     /// An INSERT locks the table before it takes an id. A prepared transaction has no process, and changes its name.
