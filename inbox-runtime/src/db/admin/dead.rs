@@ -59,7 +59,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 false => Requeued::AlreadyQueued,
             });
         };
-        if entry.has_taken_id() && self.has_unidentified_replay(entry).await? {
+        if self.has_unidentified_replay(entry).await? {
             return Ok(Requeued::AlreadyQueued);
         }
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.

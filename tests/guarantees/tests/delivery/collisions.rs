@@ -510,13 +510,18 @@ on_each_database_tiered!(
 
         let corrected = || reading(&sandbox, "property", false);
         accept_ids(&admin, &corrected().build().await.unwrap_err()).await;
-        let running = corrected().start().await;
-        let billing = Filter::new().consumer("billing");
-        let report = admin.dead_letters().replay_all(&billing, drop).await;
+        let (letters, billing) = (admin.dead_letters(), Filter::new().consumer("billing"));
+        let id = letters.list(&billing).await.unwrap().entries[0].id;
+        let report = letters.replay_all(&billing, drop).await;
         assert_eq!(
             report.unwrap().to_string(),
             "1 changed, 0 skipped, 0 failed"
         );
+        // This would run it under its old id as well.
+        let forced = letters.force_replay(id).await.unwrap();
+        assert_eq!(forced, ReplayOutcome::AlreadyQueued);
+
+        let running = corrected().start().await;
         until_idle(&sandbox).await;
         running.stop().await;
         sandbox.assert_stored_once("m-2").await;
