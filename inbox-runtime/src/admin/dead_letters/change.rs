@@ -309,7 +309,10 @@ async fn is_of_another<Db: InboxDatabase>(
     entry: &DeadLetterEntry,
 ) -> sqlx::Result<bool> {
     let letter = session.dead_letters().read(entry.id.0).await?;
-    Ok(letter.is_some_and(|it| it.entry.is_open() && claim.differs_from_letter(&it)))
+    Ok(letter.is_some_and(|it| {
+        it.entry.is_open()
+            && claim.differs_from_stored(it.payload, it.entry.message_type.as_deref())
+    }))
 }
 
 /// Returns `true` if `entry` can share a transaction with `group`, which is not empty.

@@ -1,10 +1,10 @@
 //! Turns a replayed dead letter into a rerun, and restores a stored message whose rerun was discarded.
 
-use inbox_core::__internal::PayloadHash;
+use std::time::Duration;
 
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
-use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
+use crate::db::tables::claim::{self, BY_KEY, ClaimKey, ExistingClaim};
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::status::MessageStatus::Done;
 
@@ -34,15 +34,17 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let Some(row) = select.integer(id).optional(self.conn).await? else {
             return Ok(false);
         };
-        // The forced replay of a collision has put a message into the row that was never processed.
-        let hash = PayloadHash::of(&row.bytes(0)?);
+        // The forced replay of a collision has put another message into the row, and the claim cannot tell whether that
+        // one has run.
         let tables = Db::table_names(self.statements);
         let claim = claim::select::<Db>(self.conn, tables, key, "payload_hash, message_type");
         if let Some(claim) = claim.await? {
-            let types = row.optional_text(1)?.zip(claim.optional_text(1)?);
-            if hash.differs_from(claim.optional_bytes(0)?.as_deref())
-                || types.is_some_and(|(of_row, of_claim)| of_row != of_claim)
-            {
+            let claim = ExistingClaim {
+                payload_hash: claim.optional_bytes(0)?,
+                message_type: claim.optional_text(1)?,
+                age: Duration::ZERO,
+            };
+            if claim.differs_from_stored(row.bytes(0)?.into(), row.optional_text(1)?.as_deref()) {
                 return Ok(false);
             }
         }

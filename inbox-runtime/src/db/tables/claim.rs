@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use inbox_core::__internal::{PayloadHash, StoredId};
 use inbox_core::Envelope;
 
@@ -12,7 +13,7 @@ use crate::db::driver::query::{Driver, Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::from_micros;
 use crate::db::values::content::{Content, Received};
-use crate::db::values::dead_letter::{DeadLetterDetails, DeadLetterEntry, DeadLetterReason};
+use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::failure_text::storable;
 
 /// The columns that identify a message in each table.
@@ -325,10 +326,10 @@ impl ExistingClaim {
             || PayloadHash::of(&content.original.payload).differs_from(self.payload_hash.as_deref())
     }
 
-    /// Like [`differs_from`](Self::differs_from), for the message of a dead letter.
-    pub(crate) fn differs_from_letter(&self, letter: &DeadLetterDetails) -> bool {
-        let mut received = Received::new(Envelope::new(letter.payload.clone()));
-        received.recorded_type = letter.entry.message_type.as_deref().map(Box::from);
+    /// Like [`differs_from`](Self::differs_from), for a message that was read from a table.
+    pub(crate) fn differs_from_stored(&self, payload: Bytes, message_type: Option<&str>) -> bool {
+        let mut received = Received::new(Envelope::new(payload));
+        received.recorded_type = message_type.map(Box::from);
         self.differs_from(received.content())
     }
 }
