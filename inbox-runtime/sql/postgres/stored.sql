@@ -2,8 +2,8 @@
 
 -- name: find_copies
 -- Finds the stored messages, dead letters and claims that the consumer $1 has under these ids. The last column is 1
--- for a dead letter. The subqueries
--- hide the number of ids. If the planner sees 500, it scans a table of 50,000 claims, which takes 50 ms instead of 3.
+-- for a dead letter. The subqueries hide the number of ids. If the planner sees 500, it scans a table of 50,000 claims,
+-- which takes 50 ms instead of 3.
 SELECT message_id, status, payload, message_type, 0 FROM {messages}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL

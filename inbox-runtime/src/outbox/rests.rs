@@ -32,13 +32,13 @@ const MAX_PROBES: usize = 16;
 pub(super) struct Rests {
     /// The end of each destination's rest.
     resting: HashMap<String, Instant>,
-    rejecting: HashMap<String, Rejections>,
+    rejecting: HashMap<String, Rejected>,
     /// When the messages that were held back since the last [`take_due`](Self::take_due) may be read again.
     due: Vec<Instant>,
 }
 
-/// The rejections of a destination since its last confirmation.
-struct Rejections {
+/// The rows that a destination has rejected since its last confirmation.
+struct Rejected {
     /// Stops growing at [`SEVERAL`].
     rows: HashSet<i64>,
     last_at: Instant,
@@ -73,7 +73,7 @@ impl Rests {
             .filter(|(_, result)| matches!(result, Err(PublishError::Rejected { .. })));
         for (message, _) in rejected.take(SEVERAL) {
             let known = self.rejecting.entry(destination.to_owned());
-            let known = known.or_insert_with(|| Rejections {
+            let known = known.or_insert_with(|| Rejected {
                 rows: HashSet::new(),
                 last_at: now,
             });

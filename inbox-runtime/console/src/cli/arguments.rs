@@ -290,7 +290,8 @@ pub(super) enum Waiting {
     /// Dead-letter waiting messages. Later messages with their ordering keys run without them
     DeadLetter {
         /// The ids in the first column of `list`
-        #[arg(value_name = "ID", required_unless_present = "consumer", conflicts_with_all = ["consumer", "message_type"])]
+        #[arg(value_name = "ID", required_unless_present = "consumer")]
+        #[arg(conflicts_with_all = ["consumer", "message_type"])]
         ids: Vec<i64>,
         /// Select all waiting messages of this consumer
         #[arg(long)]

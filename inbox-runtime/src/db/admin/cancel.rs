@@ -55,7 +55,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<(u64, Option<i64>)> {
         self.lock_order(consumer).await?;
         let select = Query::<Db>::new(format!(
-            "SELECT id FROM {} WHERE {IS_WAITING} AND {OF_TYPE} AND id BETWEEN {} AND {} ORDER BY id LIMIT {MAX_ROWS} {}",
+            "SELECT id FROM {} WHERE {IS_WAITING} AND {OF_TYPE} AND id BETWEEN {} AND {} \
+             ORDER BY id LIMIT {MAX_ROWS} {}",
             self.table,
             ids.start(),
             ids.end(),
