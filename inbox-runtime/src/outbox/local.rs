@@ -28,9 +28,6 @@ use crate::log_limit::log_limited;
 use crate::observe::{Counters, Event};
 use crate::process::{Invalid, LATE, LOCAL_COLLISION, Registered, log_dead_letter, takes_type};
 
-const NO_CONSUMER: &str = "no consumer of this name has started with a local source; start one with \
-    `.source(NAME, SourceConfig::local())` and `consumer = NAME`, or run `inbox outbox redirect`";
-
 /// A message that ended without a row, so that no worker will count it.
 pub(crate) struct Unstored {
     consumer: String,
@@ -93,7 +90,7 @@ pub(crate) async fn deliver<Db: InboxDatabase>(
     for message in messages {
         match rules.get(&message.destination) {
             _ if outcomes.blocks(message) => {}
-            None => outcomes.retry(message, FailureText::new(NO_CONSUMER)),
+            None => outcomes.retry(message, no_consumer(&message.destination)),
             Some(rule) => match Local::new(message, rule.has_created_at) {
                 Ok(local) => ready.push(local),
                 Err(error) => outcomes.reject(message, &error, cx.settings.relay.after_dead_letter),
@@ -131,6 +128,13 @@ pub(crate) async fn deliver<Db: InboxDatabase>(
         }
     }
     Ok((outcomes.all, unstored))
+}
+
+fn no_consumer(name: &str) -> FailureText {
+    FailureText::new(format_args!(
+        "no consumer named `{name}` has started with a local source; start one with \
+         `.source({name:?}, SourceConfig::local())` and `consumer = {name:?}`, or run `inbox outbox redirect`"
+    ))
 }
 
 #[derive(Default)]

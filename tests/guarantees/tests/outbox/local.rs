@@ -154,7 +154,7 @@ on_each_database!(
         let books = || local(sandbox).register(inline::handler());
         books().build().await.unwrap();
         sandbox
-            .until_count(1, &format!("{refused} AND destination = 'boks'"))
+            .until_count(1, &format!("{refused} AND failure LIKE '%`boks`%'"))
             .await;
         let outbox = sandbox.admin().await.outbox();
         outbox.redirect("boks", "books").await.unwrap();
