@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 #[cfg(feature = "admin")]
 use crate::admin::Admin;
 use crate::context::Context;
-use crate::db::InboxDatabase;
+use crate::db::{FailureText, InboxDatabase};
 use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
 use crate::dispatch::{Dispatcher, Job, nack, run_worker};
 use crate::maintenance::{Purge, nodes};
@@ -361,7 +361,7 @@ pub trait RunNeedsAShutdownSignal {}
 async fn joined<T: Default>(task: JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| {
         tracing::error!(
-            error = &error as &dyn std::error::Error,
+            error = FailureText::of_error(&error).as_str(),
             "one of the inbox's tasks panicked or was canceled"
         );
         T::default()

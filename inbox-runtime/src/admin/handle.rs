@@ -348,8 +348,10 @@ impl<Db: InboxDatabase, R: CanChange> Admin<Db, R> {
             })
         });
         if let Err(error) = finishing.await {
-            let error = &error as &dyn std::error::Error;
-            tracing::warn!(error, "the result of an admin action could not be recorded");
+            tracing::warn!(
+                error = FailureText::of_error(&error).as_str(),
+                "the result of an admin action could not be recorded"
+            );
         }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::dispatcher::Dispatcher;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
-use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedStandbys};
+use crate::db::{ConsumerRow, FailureText, InboxDatabase, Owner, RecordedStandbys};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertDetail, AlertKind, Subject};
 use crate::process::Retry;
@@ -74,11 +74,10 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
             Some(Ok(())) => {}
             Some(Err(error)) => {
                 cx.monitor.database().record_down(&error);
-                let error = &error as &dyn std::error::Error;
                 log_limited!(
                     warn,
                     (),
-                    error,
+                    error = FailureText::of_error(&error).as_str(),
                     "the consumer records cannot be read; the message will be retried"
                 );
                 return Err(Retry::INFRASTRUCTURE);

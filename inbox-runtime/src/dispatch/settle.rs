@@ -19,7 +19,7 @@ use super::receipt::Receipt;
 use super::wait::{Wait, must_park, wait_for};
 use crate::barrier::Records;
 use crate::context::{Context, SessionPurpose};
-use crate::db::{InboxDatabase, Received, RowKind, Server};
+use crate::db::{FailureText, InboxDatabase, Received, RowKind, Server};
 use crate::log_limit::log_limited;
 use crate::observe::FailPoint;
 use crate::process::{
@@ -331,7 +331,7 @@ async fn send(source: &str, settle: &dyn Settle, dispositions: Vec<(SettleToken,
                 warn,
                 source,
                 source,
-                error = error as &dyn std::error::Error,
+                error = FailureText::of_error(error).as_str(),
                 "a delivery was not settled; it will be redelivered"
             ),
         }

@@ -14,7 +14,9 @@ use super::turn::{Turn, take_turn, write_reports};
 use crate::backoff;
 use crate::connection::{ConnectionGuard, with_timeout};
 use crate::context::{Context, is_busy};
-use crate::db::{Bookmarks, Expiry, InboxDatabase, Purged, ReportRows, oldest_rows, read_expiries};
+use crate::db::{
+    Bookmarks, Expiry, FailureText, InboxDatabase, Purged, ReportRows, oldest_rows, read_expiries,
+};
 use crate::log_limit::log_limited;
 use crate::settings::PurgePolicy;
 use crate::task::timeout;
@@ -71,7 +73,7 @@ impl<Db: InboxDatabase> Purge<Db> {
                     log_limited!(
                         warn,
                         (),
-                        error = &error as &dyn std::error::Error,
+                        error = FailureText::of_error(&error).as_str(),
                         tries,
                         ?wait,
                         "the purge failed and will be retried; the tables grow until it succeeds"

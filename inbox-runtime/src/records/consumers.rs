@@ -13,7 +13,9 @@ use super::relay::DeclaredRelay;
 use super::usage::replace_unused;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
-use crate::db::{ConsumerRow, InboxDatabase, Owner, RecordedRetention, Standbys, period_start};
+use crate::db::{
+    ConsumerRow, FailureText, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
+};
 use crate::log_limit::log_limited;
 use crate::maintenance::partitions;
 use crate::observe::{AlertDetail, AlertKind, Monitor, Subject};
@@ -201,7 +203,7 @@ impl ConsumerRecords {
                     warn,
                     consumer,
                     consumer,
-                    error = &error as &dyn std::error::Error,
+                    error = FailureText::of_error(&error).as_str(),
                     "partitions could not be created"
                 );
                 result = Err(error);
@@ -265,8 +267,10 @@ impl ConsumerRecords {
             cx.record_run(&mut of_records, &result);
             self.is_written = result.is_ok();
             if let Err(error) = result {
-                let error = &error as &dyn std::error::Error;
-                tracing::debug!(error, "the consumer records could not be refreshed");
+                tracing::debug!(
+                    error = FailureText::of_error(&error).as_str(),
+                    "the consumer records could not be refreshed"
+                );
             }
         }
     }

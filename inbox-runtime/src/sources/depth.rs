@@ -7,7 +7,7 @@ use inbox_core::adapter::{QueueDepth, Source};
 
 use super::checks::ask;
 use crate::context::Context;
-use crate::db::InboxDatabase;
+use crate::db::{FailureText, InboxDatabase};
 use crate::observe::{SourceTracker, TaskHealth};
 
 /// Applies if reports are disabled, and only the metrics need the count.
@@ -32,7 +32,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
         if !was_failing && let Err(error) = &result {
             tracing::warn!(
                 source = name,
-                error = error as &dyn std::error::Error,
+                error = FailureText::of_error(error).as_str(),
                 "the source's backlog is unknown"
             );
         }

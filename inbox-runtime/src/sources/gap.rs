@@ -10,7 +10,7 @@ use super::checks::ask;
 use crate::backoff;
 use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
-use crate::db::{InboxDatabase, Received, ReportRows, StatisticsRows};
+use crate::db::{FailureText, InboxDatabase, Received, ReportRows, StatisticsRows};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertDetail, AlertKind, SourceTracker, Subject, TaskHealth};
 use crate::routing::Route;
@@ -30,7 +30,7 @@ pub(super) async fn find(name: &str, source: &dyn Source) -> Result<Option<Gap>,
             warn,
             name,
             source = name,
-            error = error as &dyn std::error::Error,
+            error = FailureText::of_error(error).as_str(),
             "not checked: whether the source has missed messages"
         );
     })
@@ -86,7 +86,7 @@ pub(super) async fn report<Db: InboxDatabase>(
             warn,
             &route.source,
             source = route.source,
-            error = &error as &dyn std::error::Error,
+            error = FailureText::of_error(&error).as_str(),
             "checking for missed messages failed"
         ),
         Some(Ok(false)) | None => {}

@@ -13,7 +13,7 @@ use super::checks::SourceChecks;
 use super::depth;
 use super::gap;
 use crate::backoff;
-use crate::db::{InboxDatabase, Received};
+use crate::db::{FailureText, InboxDatabase, Received};
 use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt};
 use crate::log_limit::log_limited;
 use crate::observe::SourceTracker;
@@ -72,7 +72,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 source = %self.route.source,
                 system = self.route.system,
                 failures = tries,
-                error = &error as &dyn std::error::Error,
+                error = FailureText::of_error(&error).as_str(),
                 "{what}"
             );
             // Back off even after deliveries, because a source whose acks fail would deliver and disconnect in a loop.

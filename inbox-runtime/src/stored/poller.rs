@@ -8,7 +8,7 @@ use inbox_core::__internal::ErrorClass;
 use crate::backoff;
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
 use crate::context::is_outage;
-use crate::db::{FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
+use crate::db::{FailureText, FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
 use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
 
@@ -64,7 +64,7 @@ impl<Db: InboxDatabase> Poller<Db> {
                         warn,
                         (),
                         failures,
-                        error = &error as &dyn std::error::Error,
+                        error = FailureText::of_error(&error).as_str(),
                         "polling the database for waiting messages failed; trying again"
                     );
                     backoff::reconnect(failures)
