@@ -255,13 +255,12 @@ async fn inspect_broker(source: &SourceConfig, checks: &SourceChecks) -> BrokerI
     if !source.problems().is_empty() {
         return BrokerInfo::new(source.capabilities());
     }
-    let why = match timeout(INSPECT_TIMEOUT, source.inspect(&checks.limits)).await {
-        Ok(Ok(info)) => return info,
-        Ok(Err(error)) => with_causes(&error),
-        Err(_) => format!("the broker did not respond within {INSPECT_TIMEOUT:?}"),
-    };
-    let why = format!("they cannot be read yet ({why}); the source stays closed until then");
-    BrokerInfo::new(source.capabilities()).not_checked("the broker's settings", &why)
+    if let Ok(Ok(info)) = timeout(INSPECT_TIMEOUT, source.inspect(&checks.limits)).await {
+        return info;
+    }
+    // Opening the source repeats this request, and logs its error.
+    let why = "they cannot be read yet; the source stays closed until then";
+    BrokerInfo::new(source.capabilities()).not_checked("the broker's settings", why)
 }
 
 /// The error returned by [`InboxBuilder::build`](crate::InboxBuilder::build). It lists every problem that was found.

@@ -166,6 +166,10 @@ impl ConditionTracker {
         matches!(*self.lock(), LastResult::Down { .. })
     }
 
+    pub(crate) fn is_down_with(&self, text: &FailureText) -> bool {
+        matches!(&*self.lock(), LastResult::Down { error, .. } if error == text.as_str())
+    }
+
     pub(super) fn condition(&self) -> Condition {
         match &*self.lock() {
             LastResult::Unknown => Condition::Starting,

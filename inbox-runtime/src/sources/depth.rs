@@ -29,14 +29,16 @@ pub(super) async fn watch<Db: InboxDatabase>(
     let mut health = TaskHealth::new(cx.monitor.alerts(), "backlog count", Some(&name));
     let mut was_failing = false;
     while let Some(result) = cx.unless_stopped(ask(source.queue_depth())).await {
-        if !was_failing && let Err(error) = &result {
+        // A source that is down has already logged why.
+        let failure = result.as_ref().err().filter(|_| !tracker.health.is_down());
+        if !was_failing && let Some(error) = failure {
             tracing::warn!(
                 source = name,
                 error = FailureText::of_error(error).as_str(),
                 "the source's backlog is unknown"
             );
         }
-        was_failing = result.is_err();
+        was_failing = failure.is_some();
         tracker.record_run(&mut health, &result);
         let depth = result.unwrap_or(QueueDepth::Unknown);
         tracker.backlog.record(depth, tracker.meters.unsettled());

@@ -23,16 +23,23 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Applies only if reports are disabled. Otherwise the reporter keeps the alert until an operator clears it.
 const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 
-/// Asks a source for its gap, and logs a warning if it cannot check.
-pub(super) async fn find(name: &str, source: &dyn Source) -> Result<Option<Gap>, SourceError> {
-    ask(source.gap()).await.inspect_err(|error| {
-        log_limited!(
-            warn,
-            name,
-            source = name,
-            error = FailureText::of_error(error).as_str(),
-            "not checked: whether the source has missed messages"
-        );
+/// Returns the gap that a source has found, or warns that it could not check. One that is down has already logged why.
+pub(super) fn or_warn(
+    name: &str,
+    tracker: &SourceTracker,
+    found: Result<Option<Gap>, SourceError>,
+) -> Option<Gap> {
+    found.unwrap_or_else(|error| {
+        if !tracker.health.is_down() {
+            log_limited!(
+                warn,
+                name,
+                source = name,
+                error = FailureText::of_error(&error).as_str(),
+                "not checked: whether the source has missed messages"
+            );
+        }
+        None
     })
 }
 
@@ -47,10 +54,10 @@ pub(super) async fn watch<Db: InboxDatabase>(
     loop {
         let polling = async {
             tokio::time::sleep(INTERVAL).await;
-            let found = find(&name, &*source).await;
+            let found = ask(source.gap()).await;
             tracker.record_run(&mut health, &found);
             // The tables cannot confirm a gap now, because its last message may be in flight.
-            found.ok().flatten().filter(|gap| gap.last.is_none())
+            or_warn(&name, &tracker, found).filter(|gap| gap.last.is_none())
         };
         let gaps = tokio::select! {
             // A skipped gap is recorded even during the shutdown, because no later process could find it.

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use inbox_core::__internal::Mode;
 use inbox_core::adapter::{Assignment, Source, SourceError};
 
-use super::checks::SourceChecks;
+use super::checks::{SourceChecks, ask};
 use super::depth;
 use super::gap;
 use crate::backoff;
@@ -65,16 +65,20 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                     }
                 }
             };
+            let text = FailureText::of_error(&error);
+            // An error that lasts is repeated by its alert.
+            if !self.tracker.health.is_down_with(&text) {
+                log_limited!(
+                    warn,
+                    (&self.route.source, what),
+                    source = %self.route.source,
+                    system = self.route.system,
+                    failures = tries,
+                    error = text.as_str(),
+                    "{what}"
+                );
+            }
             self.tracker.health.record_down(&error);
-            log_limited!(
-                warn,
-                (&self.route.source, what),
-                source = %self.route.source,
-                system = self.route.system,
-                failures = tries,
-                error = FailureText::of_error(&error).as_str(),
-                "{what}"
-            );
             // Back off even after deliveries, because a source whose acks fail would deliver and disconnect in a loop.
             dispatcher.cx.sleep(backoff::reconnect(tries)).await;
         }
@@ -105,12 +109,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 .check_start(&dispatcher.cx, &*self.source)
                 .await?;
             // Reading would move past the gap.
-            let gap = gap::find(&self.route.source, &*self.source).await;
+            let gap = ask(self.source.gap()).await;
             let assignment = self.source.open(self.checks.limits.prefetch).await?;
             tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
             self.tracker.health.record_up();
             let route = Arc::new(self.route.with(info.capabilities));
-            if let Ok(Some(gap)) = gap {
+            if let Some(gap) = gap::or_warn(&self.route.source, &self.tracker, gap) {
                 // Spawned, so that the source does not wait for the database.
                 spawn(gap::report(
                     Arc::clone(&dispatcher.cx),

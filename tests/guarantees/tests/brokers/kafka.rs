@@ -13,14 +13,15 @@ use inbox_guarantees::recorded::{Record, Recorded};
 use inbox_guarantees::round_trips::RoundTrips;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment, eventually,
-    order, unique,
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment,
+    eventually, order, unique,
 };
 use inbox_runtime::adapter::{Disposition, QueueDepth};
 use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::PublishError;
 use inbox_runtime::brokers::kafka::{Kafka, KafkaSource};
 use inbox_runtime::config::{InboxSettings, RetryPolicy};
+use inbox_runtime::monitor::Condition;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Tx,
     inbox_handler,
@@ -826,6 +827,23 @@ async fn a_source_that_cannot_be_opened_is_reported_with_a_fix() {
     let (builder, _) = inbox(&sandbox, &Runs::new(), source);
     let error = builder.build().await.unwrap_err().to_string();
     assert!(error.contains("enable.auto.commit"), "{error}");
+}
+
+#[tokio::test]
+async fn a_missing_topic_is_logged_once_however_often_the_source_is_opened() {
+    let ((log, _guard), sandbox) = (EventLog::of_thread(), Postgres::fresh(8).await);
+    let kafka = Kafka::new(environment("KAFKA_BROKERS"));
+    let source = kafka.topic("no-such-topic").group("g");
+    let running = inbox(&sandbox, &Runs::new(), source).0.start().await;
+    eventually("three tries", || async {
+        let sources = running.monitor().health().sources;
+        matches!(sources[0].1, Condition::Down { failures: 3.., .. })
+    })
+    .await;
+    let text = log.text();
+    running.stop().await;
+    let advice = "there is no topic `no-such-topic`";
+    assert_eq!(text.matches(advice).count(), 1, "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
