@@ -24,7 +24,8 @@ use super::verdict::{Facts, Verdict};
 use crate::connection::{Checkout, read, with_timeout};
 use crate::context::{Context, is_busy, is_outage};
 use crate::db::{
-    InboxDatabase, Report, ReportRows, RowCounts, StatisticsRows, Subscriptions, read_expiries,
+    FailureText, InboxDatabase, Report, ReportRows, RowCounts, StatisticsRows, Subscriptions,
+    read_expiries,
 };
 use crate::log_limit::log_limited;
 use crate::maintenance::turn::{Turn, take_turn, write_reports};
@@ -439,12 +440,10 @@ fn limited<'a, T: 'a>(
 /// Outages are logged at debug level, because other tasks already report them.
 fn log<Db: InboxDatabase>(result: &sqlx::Result<()>, what: &str) {
     let Err(error) = result else { return };
-    match (
-        is_busy::<Db>(error) || is_outage::<Db>(error),
-        error as &dyn std::error::Error,
-    ) {
-        (true, error) => tracing::debug!(error, "{what}"),
-        (false, error) => log_limited!(warn, what, error, "{what}"),
+    let text = FailureText::of_error(error);
+    match is_busy::<Db>(error) || is_outage::<Db>(error) {
+        true => tracing::debug!(error = text.as_str(), "{what}"),
+        false => log_limited!(warn, what, error = text.as_str(), "{what}"),
     }
 }
 
