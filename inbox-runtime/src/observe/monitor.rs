@@ -36,12 +36,20 @@ pub(crate) struct SourceTracker {
 }
 
 impl SourceTracker {
-    /// Records one run of a task that asks the broker. An outage has its own alert.
+    /// Returns the error of a request to the broker, unless the source is down, which has its own log line and alert.
+    pub(crate) fn error_to_report<'a, T>(
+        &self,
+        result: &'a Result<T, SourceError>,
+    ) -> Option<&'a SourceError> {
+        result.as_ref().err().filter(|_| !self.health.is_down())
+    }
+
+    /// Records one run of a task that asks the broker.
     pub(crate) fn record_run<T>(&self, task: &mut TaskHealth, result: &Result<T, SourceError>) {
-        match result {
-            Ok(_) => task.record_success(),
-            Err(_) if self.health.is_down() => {}
-            Err(error) => task.record_failure(error),
+        if result.is_ok() {
+            task.record_success();
+        } else if let Some(error) = self.error_to_report(result) {
+            task.record_failure(error);
         }
     }
 }

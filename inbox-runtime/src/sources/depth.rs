@@ -29,8 +29,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
     let mut health = TaskHealth::new(cx.monitor.alerts(), "backlog count", Some(&name));
     let mut was_failing = false;
     while let Some(result) = cx.unless_stopped(ask(source.queue_depth())).await {
-        // A source that is down has already logged why.
-        let failure = result.as_ref().err().filter(|_| !tracker.health.is_down());
+        let failure = tracker.error_to_report(&result);
         if !was_failing && let Some(error) = failure {
             tracing::warn!(
                 source = name,

@@ -23,24 +23,22 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Applies only if reports are disabled. Otherwise the reporter keeps the alert until an operator clears it.
 const ALERT_LIFETIME: Duration = Duration::from_hours(1);
 
-/// Returns the gap that a source has found, or warns that it could not check. One that is down has already logged why.
+/// Returns the gap that a source has found, or warns that it could not check.
 pub(super) fn or_warn(
     name: &str,
     tracker: &SourceTracker,
     found: Result<Option<Gap>, SourceError>,
 ) -> Option<Gap> {
-    found.unwrap_or_else(|error| {
-        if !tracker.health.is_down() {
-            log_limited!(
-                warn,
-                name,
-                source = name,
-                error = FailureText::of_error(&error).as_str(),
-                "not checked: whether the source has missed messages"
-            );
-        }
-        None
-    })
+    if let Some(error) = tracker.error_to_report(&found) {
+        log_limited!(
+            warn,
+            name,
+            source = name,
+            error = FailureText::of_error(error).as_str(),
+            "not checked: whether the source has missed messages"
+        );
+    }
+    found.unwrap_or_default()
 }
 
 /// Reports the gaps that appear while a source is paused or behind, until the shutdown.
