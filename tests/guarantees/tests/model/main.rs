@@ -160,7 +160,7 @@ impl Run {
             let snapshots = system.compare(&model).await;
             for (service, snapshot) in model.services.iter_mut().zip(snapshots) {
                 for (number, message) in service.messages.iter_mut().enumerate() {
-                    message.can_rerun = snapshot.done.contains(&number);
+                    message.done_row = snapshot.done_rows.get(&number).copied();
                 }
             }
             self.count(operation.split('(').next().unwrap(), 1);

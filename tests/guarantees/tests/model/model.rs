@@ -90,6 +90,13 @@ pub(crate) enum Row {
     Blocking,
 }
 
+/// The row that a stored message leaves when it is processed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DoneRow {
+    WithPayload,
+    Erased,
+}
+
 const DUE: Option<Row> = Some(Row::Pending { is_due: true });
 const DELAYED: Option<Row> = Some(Row::Pending { is_due: false });
 
@@ -136,9 +143,8 @@ pub(crate) struct Message {
     pub(crate) behavior: Behavior,
     pub(crate) created_on: u32,
     pub(crate) topic: Topic,
-    /// Whether a processed row with its payload exists. This is read from the database, because it depends on which
-    /// version won the lease.
-    pub(crate) can_rerun: bool,
+    /// This is read from the database, because it depends on which version won the lease.
+    pub(crate) done_row: Option<DoneRow>,
     /// The number of its messages for the broker that are in the outbox, and not erased.
     resendable: u32,
     /// The number of copies that resends have added at the broker.
@@ -275,7 +281,9 @@ impl Model {
                 it.state.has_collision && would_collide(it) && service.handles(it.topic)
             })?,
             ForgetCollision => pick(&|it| it.state.has_collision)?,
-            Rerun(_) => pick(&|it| it.can_rerun && !it.state.is_unfinished())?,
+            Rerun(_) => {
+                pick(&|it| it.done_row == Some(DoneRow::WithPayload) && !it.state.is_unfinished())?
+            }
             Replay(_) | Forget => pick(&|it| it.state.letter.is_some())?,
             Discard => pick(&|it| it.state.letter.is_some() && !it.state.is_discarded())?,
             ForceReplay(_) => {
@@ -593,15 +601,15 @@ impl Service {
             state,
             behavior,
             created_on,
+            done_row,
             ..
         } = self.messages[number];
         let is_late = self.settings.has_created_at && Some(created_on) <= self.watermark;
-        // An unrouted dead letter keeps a done row, but not a partitioned claim. The model does not track done rows.
-        self.events.is_racy |= is_late
-            && is_stored
-            && state.effects > 0
-            && !state.is_claimed
-            && (state.has_collision || state.unrouted_letters != [None; 3]);
+        // A done row can outlast a partitioned claim, for example while any service has an unrouted dead letter with
+        // its id. The copy is then a duplicate, and not late.
+        if is_stored && done_row.is_some() {
+            return true;
+        }
         // Any other copy may overtake its waiting original.
         let finds_row = is_redelivered
             || is_late

@@ -3,6 +3,7 @@
 //! A test cannot move every clock, so the model's days lie in the past. New rows are backdated to the model's day, and
 //! the recorded retention is longer by the distance from that day to the real time.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,7 +22,7 @@ use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, SourceConfig};
 use sqlx::{Database as _, Pool, Postgres, Sqlite};
 
-use crate::model::{LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
+use crate::model::{DoneRow, LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
 use crate::operation::{Behavior, Operation, Setup, Step};
 use crate::process::{Process, Script, Scripted, destination, transform};
 use crate::version::{MAILER, PAYMENTS, REFUNDS, Version};
@@ -57,8 +58,8 @@ pub(crate) struct Snapshot {
     pub(crate) states: Vec<State>,
     /// The messages in the ledger, oldest first.
     effects: Vec<usize>,
-    /// The processed messages whose payloads are still stored.
-    pub(crate) done: Vec<usize>,
+    /// The done rows, by the numbers of their messages.
+    pub(crate) done_rows: BTreeMap<usize, DoneRow>,
     /// The rows without an id.
     unrouted: Vec<Row>,
 }
@@ -183,8 +184,9 @@ impl<Db: TestDatabase> System<Db> {
             "SELECT concat_ws(' ', account, msg_id), id FROM ledger
              UNION ALL SELECT concat_ws(' ', min(destination), 'sent'), 0 FROM inbox_outbox
                  WHERE is_local = 0 GROUP BY message_id HAVING count(sent_at) = count(*)
-             UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'kept'), 0 FROM inbox_messages
-                 WHERE status = 'done' AND length(payload) > 0
+             UNION ALL SELECT concat_ws(' ', consumer_name, message_id,
+                 CASE WHEN length(payload) > 0 THEN 'kept' ELSE 'erased' END), 0 FROM inbox_messages
+                 WHERE status = 'done'
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_processed_messages
              UNION ALL SELECT concat_ws(' ', COALESCE(consumer_name, recipients), message_id, 'letter',
                  CASE WHEN consumer_name IS NULL THEN concat_ws(' ', 'unrouted', {TYPED}) END,
@@ -237,7 +239,8 @@ impl<Db: TestDatabase> System<Db> {
                 }
                 ["notified"] => state.notices += 1,
                 ["sent"] => state.outgoing_ids += 1,
-                ["kept"] => snapshot.done.push(number),
+                ["kept"] => _ = snapshot.done_rows.insert(number, DoneRow::WithPayload),
+                ["erased"] => _ = snapshot.done_rows.insert(number, DoneRow::Erased),
                 ["claim"] if !state.is_claimed => state.is_claimed = true,
                 ["letter", "unrouted", typed, ref reason @ ..] => {
                     let letter = match reason {
