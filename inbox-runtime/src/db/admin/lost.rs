@@ -6,6 +6,7 @@ use super::batch::{MAX_ROWS, until_time_is_up};
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{list, time_literal};
 use crate::db::driver::query::Query;
+use crate::db::tables::stored::lease::released;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::DeadLetterReason::{
     self, Collision, EscapedWrites, HandlerCommitted, Late,
@@ -13,6 +14,7 @@ use crate::db::values::dead_letter::DeadLetterReason::{
 use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::periods::Periods;
 use crate::db::values::status::IS_OPEN;
+use crate::db::values::status::MessageStatus::Processing;
 
 const LOST: &str = "the message may be a duplicate whose claim was in a lost partition; check the data, then discard \
     it or force a replay";
@@ -54,6 +56,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         for row in until_time_is_up(&rows) {
             let id: i64 = row.integer(0)?;
             // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
+            self.update(&released(), &format!("id = {id} AND status = {Processing}"))
+                .await?;
             self.dead_letter_locked(id, Late, LOST).await?;
         }
         Ok(!rows.is_empty())

@@ -433,6 +433,22 @@ async fn a_copy_that_was_stored_while_its_partition_was_lost_does_not_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_loss_is_accepted_although_a_killed_process_holds_a_lease() {
+    let timeline = Timeline::daily().await;
+    let running = timeline.inbox().register(stored::handler()).start().await;
+    timeline.deliver([timeline.old("m-1")]).await;
+    running.stop().await;
+    let lease = "UPDATE inbox_messages SET status = 'processing', done_at = NULL, claimed_at = now(), \
+        claim_token = 'killed', next_attempt_at = now() + interval '1 hour'";
+    timeline.sandbox.run(lease).await;
+    timeline.drop_all_partitions().await;
+
+    let accepting = timeline.admin.accept_lost_partitions("billing", None);
+    assert!(accepting.await.unwrap());
+    assert_eq!(timeline.sandbox.dead_letters().await, ["late"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_default_partition_is_refused() {
     let timeline = Timeline::daily().await;
     timeline
