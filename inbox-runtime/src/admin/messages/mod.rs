@@ -10,6 +10,7 @@ use crate::db::{
     BlockedKey, InboxDatabase, ProcessedEntry, ReassignReport, Reassignment, Scan, WaitingDetails,
     WaitingEntry, WaitingId,
 };
+use crate::settings::RoutingEntry;
 pub use rerun::RerunReport;
 
 /// The filter conditions that select waiting messages.
@@ -366,34 +367,52 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
                 next = last;
                 tokio::time::sleep(BATCH_PAUSE).await;
             }
+            let counting = self
+                .admin
+                .read_messages(|rows, _| Box::pin(rows.count_leased(change)));
+            report.leased = counting.await?;
             Ok(report)
         };
         let action = format!("reassign {change}");
         self.admin.audited(action, work, ToString::to_string).await
     }
 
-    /// Returns `true` if the destination has every id rule that its consumer has recorded for the old source.
+    /// Returns `true` if the destination identifies a message as the old source does.
     async fn check_destination(&self, change: &Reassignment) -> Result<bool, AdminError> {
         let consumer = change.to_consumer.as_ref().unwrap_or(&change.consumer);
         let source = change.to_source.as_ref().unwrap_or(&change.source);
         let rows = self.admin.consumer_rows().await?;
-        let record = rows.iter().find(|row| row.name == *consumer);
-        let entries = record
-            .and_then(|row| row.routing_entries())
-            .unwrap_or_default();
-        let rules_of = |source| {
-            entries
-                .iter()
-                .filter(move |it| it.subscription.source.as_ref() == Some(source))
+        let rules_of = |consumer: &String, source| {
+            let record = rows.iter().find(|row| row.name == *consumer);
+            let mut rules = record
+                .and_then(|row| row.routing_entries())
+                .unwrap_or_default();
+            rules.retain(|it| it.subscription.source.as_ref() == Some(source));
+            rules
         };
-        if rules_of(source).next().is_some() {
-            return Ok(rules_of(&change.source)
-                .all(|old| rules_of(source).any(|new| new.identifies_like(old))));
+        let (old, new) = (
+            rules_of(&change.consumer, &change.source),
+            rules_of(consumer, source),
+        );
+        if new.is_empty() {
+            return Err(AdminError::SourceNotFound {
+                consumer: consumer.clone(),
+                name: source.clone(),
+            });
         }
-        Err(AdminError::SourceNotFound {
-            consumer: consumer.clone(),
-            name: source.clone(),
-        })
+        if change.new_consumer().is_none() {
+            return Ok(old
+                .iter()
+                .all(|old| new.iter().any(|new| new.identifies_like(old))));
+        }
+        // Only a local message has an id that no handler's options can change.
+        let has_created_at = |consumer: &String| {
+            let record = rows.iter().find(|row| row.name == *consumer)?;
+            Some(record.local_rule()?.has_created_at)
+        };
+        Ok(!old.is_empty()
+            && old.iter().chain(&new).all(RoutingEntry::is_local)
+            && has_created_at(&change.consumer) == has_created_at(consumer))
     }
 
     /// Returns one page of blocked ordering keys, oldest head first.

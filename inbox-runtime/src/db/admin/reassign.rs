@@ -8,15 +8,15 @@ use crate::db::database::{Purging, Storing};
 use crate::db::driver::dialect::time_literal;
 use crate::db::driver::query::{Query, Row};
 use crate::db::operations::retention::{Expiry, PurgeTarget, oldest_rows, read_expiries};
-use crate::db::tables::claim::{self, ClaimKey};
+use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
 use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::stored::kind::RowKind;
 use crate::db::tables::stored::message::StoredKey;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::DeadLetterReason::Late;
 use crate::db::values::row_id::WaitingId;
-use crate::db::values::status::IS_WAITING;
-use crate::db::values::status::MessageStatus::Pending;
+use crate::db::values::status::MessageStatus::{Pending, Processing};
+use crate::db::values::status::{IS_CLAIMED, IS_WAITING};
 use crate::db::values::unidentified::Origin;
 
 /// When a row's message was first delivered.
@@ -91,6 +91,10 @@ impl Reassignment {
     /// consumer has processed it or has begun one of its [steps](crate::Steps), because the other consumer would repeat
     /// that work under other idempotency keys. [`ReassignReport::left`] lists such messages.
     ///
+    /// Between two local sources that agree on `created_at`, a message keeps its id, so it can be moved again safely. It
+    /// does not move if the other consumer has a row with that id. Any other message has no id until it runs. It does
+    /// not move again once a process has died while holding it, but nothing else shows whether it has begun.
+    ///
     /// Both consumers may have received the same message. If the other one's claims from that time have expired, it
     /// could not recognize its copy, so the message becomes its [late](crate::admin::DeadLetterReason::Late) dead
     /// letter.
@@ -149,6 +153,8 @@ pub struct ReassignReport {
     /// Finish them with a version that still has their handler, or [dead-letter](crate::admin::Messages::dead_letter)
     /// them.
     pub left: Vec<WaitingId>,
+    /// The number of messages that were not examined, because a running or a killed process holds their leases.
+    pub leased: u64,
 }
 
 impl fmt::Display for ReassignReport {
@@ -163,18 +169,41 @@ impl fmt::Display for ReassignReport {
                 self.late
             )?;
         }
+        if self.leased > 0 {
+            write!(
+                f,
+                "; {} leased by a running or a killed process, so repeat this command when their leases have ended",
+                self.leased
+            )?;
+        }
         if self.left.is_empty() {
             return Ok(());
         }
         let ids = self.left.iter().take(MAX_SHOWN).map(|id| format!(" {id}"));
         write!(
             f,
-            "; {} left, because a message that has begun a step, may have been processed or would get another id \
-             could take effect twice; to finish them, start a version that still has their handler, or else check \
-             their effects and run `inbox waiting dead-letter{}`",
+            "; {} left, because a message that has begun a step, may have been processed, would get another id or has \
+             the id of one of the other consumer's messages could take effect twice; to finish them, start a version \
+             that still has their handler, or else check their effects and run `inbox waiting dead-letter{}`",
             self.left.len(),
             String::from_iter(ids),
-        )
+        )?;
+        if self.left.len() > MAX_SHOWN {
+            f.write_str(", and repeat this command for the next ids")?;
+        }
+        Ok(())
+    }
+}
+
+impl Reassignment {
+    /// Builds a query for the rows that this selects. `sql` gets their condition.
+    fn query<Db: Storing>(&self, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
+        let matches = "consumer_name = $1 AND source = $2 AND ($3 IS NULL OR COALESCE(message_type, '') = $3)";
+        Query::new(sql(matches))
+            .id(&*self.consumer)
+            .text(&*self.source)
+            .text(self.message_type.as_deref())
+            .uncached()
     }
 }
 
@@ -184,6 +213,7 @@ struct Selected {
     kind: RowKind,
     /// Whether the new consumer may have processed a copy, and lost that claim to the purge.
     is_late: bool,
+    has_lost_lease: bool,
 }
 
 impl Selected {
@@ -192,6 +222,7 @@ impl Selected {
             id: row.integer("id")?,
             kind: RowKind::read(row)?,
             is_late: row.flag("is_late")?,
+            has_lost_lease: row.integer::<u32>("lost_leases")? > 0,
         })
     }
 }
@@ -199,8 +230,8 @@ impl Selected {
 impl<Db: Storing + Purging> StoredRows<'_, Db> {
     /// Reassigns a batch of rows after the id `after`. Also returns the last id examined.
     ///
-    /// `keeps_ids` says whether an unidentified message gets the same id afterward. `late_before` is set only if the
-    /// consumer changes, to the time before which the new one's [claims have expired](Self::claims_expired_before).
+    /// `keeps_ids` says whether the destination identifies a message as its source does. `late_before` is set only if
+    /// the consumer changes, to the time before which the new one's [claims have expired](Self::claims_expired_before).
     pub(crate) async fn reassign(
         &mut self,
         change: &Reassignment,
@@ -212,15 +243,13 @@ impl<Db: Storing + Purging> StoredRows<'_, Db> {
         let to = change.new_consumer();
         self.lock_recipients().await?;
         self.lock_order(from).await?;
-        let rows = self.select(change, late_before, after).await?;
+        let rows = self.select(change, keeps_ids, late_before, after).await?;
         let (mut report, mut keys) = (ReassignReport::default(), Vec::new());
         let mut last = None;
         for row in until_time_is_up(&rows) {
             last = Some(row.id);
             let might_run_twice = match to {
-                // Its dead letter would also belong to its other recipients.
-                Some(_) if matches!(row.kind, RowKind::Unrouted(..)) => row.is_late,
-                Some(_) => row.kind.rerun().is_some() || self.has_begun(from, &row.kind).await?,
+                Some(to) => self.must_stay(row, from, to, keeps_ids).await?,
                 None => row.kind.unidentified().is_some() && !keeps_ids,
             };
             if might_run_twice {
@@ -236,7 +265,7 @@ impl<Db: Storing + Purging> StoredRows<'_, Db> {
                 .text(change.to_type.as_deref());
             update.integer(row.id).execute(self.conn).await?;
             if let Some(to) = to {
-                self.change_consumer(row, from, to).await?;
+                self.change_consumer(row, from, to, keeps_ids).await?;
                 keys.extend(row.kind.ordering_key().map(StoredKey::as_str));
             }
             if row.is_late {
@@ -247,6 +276,17 @@ impl<Db: Storing + Purging> StoredRows<'_, Db> {
         }
         self.reorder(from, &keys).await?;
         Ok((report, last))
+    }
+
+    /// Counts the rows that a reassignment would select if they were not leased.
+    pub(crate) async fn count_leased(&mut self, change: &Reassignment) -> sqlx::Result<u64> {
+        let select = change.query::<Db>(|matches| {
+            format!(
+                "SELECT count(*) FROM {} WHERE {IS_CLAIMED} AND status = {Processing} AND {matches}",
+                self.table
+            )
+        });
+        select.one(self.conn).await?.integer(0)
     }
 
     /// Returns the time before which a consumer's claims were purged or are about to be, if there are any.
@@ -279,51 +319,67 @@ impl<Db: Storing + Purging> StoredRows<'_, Db> {
     async fn select(
         &mut self,
         change: &Reassignment,
+        keeps_ids: bool,
         late_before: Option<SystemTime>,
         after: i64,
     ) -> sqlx::Result<Vec<Selected>> {
         let late_before = late_before.map_or("NULL".to_owned(), time_literal::<Db>);
-        let select = Query::<Db>::new(format!(
-            "SELECT {}, CASE WHEN {ARRIVED_AT} < {late_before} THEN 1 ELSE 0 END AS is_late FROM {} WHERE {IS_WAITING} \
-             AND consumer_name = $1 AND source = $2 AND ($3 IS NULL OR COALESCE(message_type, '') = $3) \
-             AND id > {after} ORDER BY id LIMIT {MAX_ROWS} {}",
-            RowKind::columns::<Db>(),
-            self.table,
-            Db::FOR_UPDATE,
-        ));
-        let select = select
-            .id(&*change.consumer)
-            .text(&*change.source)
-            .text(change.message_type.as_deref());
-        select
-            .uncached()
-            .all(self.conn)
-            .await?
-            .iter()
-            .map(Selected::read)
-            .collect()
+        // Only a message that is identified again is compared with the watermark when it runs.
+        let is_late =
+            format!("{ARRIVED_AT} < {late_before} OR {keeps_ids} AND created_at < {late_before}");
+        let select = change.query::<Db>(|matches| {
+            format!(
+                "SELECT {}, lost_leases, CASE WHEN {is_late} THEN 1 ELSE 0 END AS is_late FROM {} \
+                 WHERE {IS_WAITING} AND {matches} AND id > {after} ORDER BY id LIMIT {MAX_ROWS} {}",
+                RowKind::columns::<Db>(),
+                self.table,
+                Db::FOR_UPDATE,
+            )
+        });
+        let rows = select.all(self.conn).await?;
+        rows.iter().map(Selected::read).collect()
     }
 
-    /// Returns `true` if the consumer has a step or a claim of the message.
-    async fn has_begun(&mut self, consumer: &str, kind: &RowKind) -> sqlx::Result<bool> {
-        let Some(message) = kind.identified() else {
-            return Ok(false);
+    /// Returns `true` if the consumer `from` may have begun the message, or `to` has no room for its id.
+    async fn must_stay(
+        &mut self,
+        row: &Selected,
+        from: &str,
+        to: &str,
+        keeps_ids: bool,
+    ) -> sqlx::Result<bool> {
+        let Some(message) = row.kind.identified() else {
+            // A late dead letter would also belong to the other recipients.
+            let is_shared = matches!(row.kind, RowKind::Unrouted(..)) && row.is_late;
+            // Such a row is deleted only after its commit, and without an id its claim cannot be found.
+            return Ok(row.has_lost_lease || is_shared);
         };
-        if !self.steps(consumer, kind).await?.is_empty() {
-            return Ok(true);
-        }
         let key = ClaimKey {
-            consumer,
+            consumer: from,
             message_id: message.id(),
             created_at: message.created_at,
         };
         let tables = Db::table_names(self.statements);
-        Ok(claim::select::<Db>(self.conn, tables, key, "1")
-            .await?
-            .is_some())
+        let has_begun = message.rerun.is_some()
+            || !self.steps(from, &row.kind).await?.is_empty()
+            || claim::select::<Db>(self.conn, tables, key, "1")
+                .await?
+                .is_some();
+        if has_begun || !keeps_ids {
+            return Ok(has_begun);
+        }
+        let select = format!("SELECT 1 FROM {} WHERE {BY_KEY}", self.table);
+        let select = ClaimKey::new(to, message.id()).query::<Db>(select);
+        Ok(select.uncached().optional(self.conn).await?.is_some())
     }
 
-    async fn change_consumer(&mut self, row: &Selected, from: &str, to: &str) -> sqlx::Result<()> {
+    async fn change_consumer(
+        &mut self,
+        row: &Selected,
+        from: &str,
+        to: &str,
+        keeps_ids: bool,
+    ) -> sqlx::Result<()> {
         if let RowKind::Unrouted(..) = row.kind {
             let replacing = self.update_recipients(row.id, from, |recipients| {
                 recipients.remove(from);
@@ -331,17 +387,19 @@ impl<Db: Storing + Purging> StoredRows<'_, Db> {
             });
             return replacing.await.map(drop);
         }
-        // An id, a creation time and a key are valid only under their consumer's rules.
-        let update = Origin::parked().query::<Db>(format!(
-            "UPDATE {} SET origin = $1, origin_id = $2, consumer_name = $3, message_id = NULL, status = {Pending}, \
-             ordering_key = NULL, created_at = NULL, lost_leases = 0, delayed_since = {ARRIVED_AT} WHERE id = $4",
-            self.table
-        ));
-        update
-            .id(to)
-            .integer(row.id)
-            .execute(self.conn)
-            .await
-            .map(drop)
+        // Its key cannot come along, because the row may be older than the done rows of that key.
+        let moved = format!("status = {Pending}, ordering_key = NULL, lost_leases = 0");
+        let (table, id) = (self.table, row.id);
+        let update = if keeps_ids && row.kind.identified().is_some() {
+            let update = format!("UPDATE {table} SET {moved}, consumer_name = $1 WHERE id = $2");
+            Query::<Db>::new(update)
+        } else {
+            // An id and a creation time are valid only under their consumer's rules.
+            Origin::parked().query::<Db>(format!(
+                "UPDATE {table} SET origin = $1, origin_id = $2, consumer_name = $3, {moved}, message_id = NULL, \
+                 created_at = NULL, delayed_since = {ARRIVED_AT} WHERE id = $4"
+            ))
+        };
+        update.id(to).integer(id).execute(self.conn).await.map(drop)
     }
 }

@@ -542,6 +542,54 @@ mod options {
             assert_eq!(sandbox.ledger().await, ["before", "after"]);
         }
 
+        #[inbox_handler(consumer = "ledger", created_at = "header:created-at")]
+        async fn former_timed(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+            Ok(())
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn a_row_keeps_its_id_only_under_equal_rules_and_without_one_stays_after_a_lost_lease()
+         {
+            for keeps_id in [true, false] {
+                let sandbox = &Db::fresh(4).await;
+                let old = process(sandbox).source("ledger", SourceConfig::local());
+                old.register(former_timed::handler()).build().await.unwrap();
+                publish_with(sandbox, "ledger", "m-1", |it| it.local()).await;
+                let running = match keeps_id {
+                    true => local(sandbox).register(timed::handler()).start().await,
+                    false => local(sandbox).register(books::handler()).start().await,
+                };
+                sandbox.until_count(1, "inbox_messages").await;
+                running.stop().await;
+
+                let messages = sandbox.admin().await.messages();
+                let reassign = async |from, to| {
+                    let change = Reassignment::new(from, from).to_consumer(to).to_source(to);
+                    messages.reassign(&change).await.unwrap().to_string()
+                };
+                assert_eq!(reassign("ledger", "books").await, "1 reassigned");
+                let kept = "inbox_messages WHERE message_id = 'm-1' AND created_at IS NOT NULL";
+                assert_eq!(sandbox.count(kept).await, i64::from(keeps_id));
+
+                let now = Db::in_seconds(0);
+                sandbox
+                    .run(&format!(
+                        "UPDATE inbox_messages SET status = 'processing', claimed_at = {now}"
+                    ))
+                    .await;
+                let report = reassign("books", "ledger").await;
+                assert!(report.starts_with("0 reassigned; 1 leased"), "{report}");
+                sandbox.run("UPDATE inbox_messages SET status = 'pending', claimed_at = NULL, lost_leases = 1").await;
+                let report = reassign("books", "ledger").await;
+                let expected = if keeps_id {
+                    "1 reassigned"
+                } else {
+                    "0 reassigned; 1 left"
+                };
+                assert!(report.starts_with(expected), "{report}");
+            }
+        }
+
         #[tokio::test(flavor = "multi_thread")]
         async fn a_message_that_is_reassigned_after_the_retention_is_late() {
             // Without a purge, the expired claim could still be deleted while the messages move.
@@ -582,17 +630,24 @@ mod options {
                     .to_consumer("books")
                     .to_source("books");
                 let report = admin.messages().reassign(&rename).await.unwrap();
+                assert_eq!(report.left.len(), usize::from(!has_purged));
                 let running = new().start().await;
-                replay_all(sandbox).await;
+                let (letters, due) = (
+                    admin.dead_letters(),
+                    "inbox_messages WHERE consumer_name = 'books' AND status NOT IN ('done', 'dead')",
+                );
+                letters.replay_all(&all, drop).await.unwrap();
+                sandbox.until_count(0, due).await;
                 assert_eq!(sorted_ledger(sandbox).await, ["both", "recent"]);
-                assert_eq!(sandbox.dead_letters().await, ["late"; 2]);
-                assert!(report.to_string().starts_with("3 reassigned; 2 of them"));
+                // Without a purge, the new consumer still has a row with the id `both`.
+                let late = 1 + u64::from(has_purged);
+                assert_eq!(sandbox.dead_letters().await, vec!["late"; late as usize]);
+                assert_eq!((report.moved, report.late), (1 + late, late));
 
-                let letters = admin.dead_letters();
                 let late = letters.list(&all).await.unwrap().entries;
                 let first = late.iter().map(|it| it.id).min().unwrap();
                 letters.force_replay(first).await.unwrap();
-                until_finished(sandbox).await;
+                sandbox.until_count(0, due).await;
                 running.stop().await;
                 assert_eq!(sorted_ledger(sandbox).await, ["both", "old", "recent"]);
             }
