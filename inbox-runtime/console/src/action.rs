@@ -5,13 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
-    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, Operator, OutboxSize, Progress,
-    Reassignment, RerunRequest, ResendReport, Role,
+    Admin, AdminError, Filter, Operator, OutboxSize, Progress, Reassignment, RerunRequest,
+    ResendReport, Role,
 };
 
 use super::format::{self, plural};
 use super::outcome::{Outcome, total};
-use super::rows::{FORGETTING, RowAction};
+use super::rows::{FORGETTING, RowAction, against_forcing};
 use crate::format::list;
 
 #[derive(Debug)]
@@ -98,6 +98,16 @@ impl Action {
         };
         if let Some(consumers) = self.affected_consumers(admin).await? {
             confirmation.text += &format!(", affecting {consumers}");
+        }
+        match self {
+            Self::ForceReplayAll(filter) if filter.names_cause() => {
+                confirmation.text += ". If the id or the consumer has changed since, a dead letter that is only a \
+                    retry of an applied message runs again";
+            }
+            Self::Rows(RowAction::ForceReplay { .. }, ids) => {
+                confirmation.text += &against_forcing(admin, ids).await?;
+            }
+            _ => {}
         }
         Ok(Some(confirmation))
     }
@@ -342,13 +352,6 @@ impl Action {
             Self::Purge(filter) => total(admin.purge(filter, progress).await?, "deleted"),
         })
     }
-}
-
-/// Returns `true` if the reason of an open dead letter rules out a normal replay.
-pub(super) fn needs_force(entry: &DeadLetterEntry) -> bool {
-    use DeadLetterReason::{Collision, EscapedWrites, HandlerCommitted, Late};
-    matches!(entry.reason, HandlerCommitted | EscapedWrites | Late)
-        || (entry.reason == Collision && entry.rerun.is_some())
 }
 
 /// Returns a clause that names the other consumers that a pause stops, if there are any.

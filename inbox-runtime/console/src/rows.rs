@@ -128,16 +128,25 @@ impl RowAction {
             ids.reverse();
         }
         let (mut changed, mut skipped, mut errors) = (0, 0, Vec::new());
+        let mut left = Vec::new();
         for (done, &id) in ids.iter().enumerate() {
             match Box::pin(self.run_one(admin, id)).await {
                 result if ids.len() == 1 => return result,
                 Ok(one) if !one.errors.is_empty() => errors.extend(one.errors),
                 Ok(one) if one.changed == 0 => skipped += 1,
                 Ok(_) => changed += 1,
-                Err(error) if error.concerns_one_entry() => errors.push(error.to_string()),
+                Err(
+                    error @ (AdminError::DeadLetterNotFound { .. } | AdminError::Erased { .. }),
+                ) => {
+                    errors.push(error.to_string());
+                }
+                Err(error) if error.concerns_one_entry() => {
+                    errors.push(error.to_string());
+                    left.push(id);
+                }
                 Err(error) if changed == 0 => return Err(error),
-                // The operator must learn what is left, because repeating a forced replay applies it again.
                 Err(error) => {
+                    left.extend(&ids[done..]);
                     errors.push(format!("id {id}: {}", with_causes(&error)));
                     errors.extend(
                         ids[done + 1..]
@@ -148,10 +157,17 @@ impl RowAction {
                 }
             }
         }
-        let text = format!(
+        let mut text = format!(
             "{changed} changed, {skipped} skipped, {} failed",
             errors.len()
         );
+        if matches!(self, Self::ForceReplay { .. }) && !left.is_empty() {
+            text += &format!(
+                ". Do not repeat this command, which would apply the replayed messages again. For the rest, run \
+                 `inbox dead-letters replay {}--force`",
+                String::from_iter(left.iter().map(|id| format!("{id} ")))
+            );
+        }
         Ok(Outcome {
             text,
             changed,
@@ -200,6 +216,29 @@ impl RowAction {
             Self::DiscardOutbox => outbox.discard(id).await.map(done("discarded")),
         }
     }
+}
+
+/// Returns a sentence for the prompt if one of the dead letters is closed, or has a better way out than force.
+pub(super) async fn against_forcing<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    ids: &BTreeSet<i64>,
+) -> Result<String, AdminError> {
+    let letters = admin.dead_letters();
+    for &id in ids {
+        let Some(entry) = unless_gone(letters.entry(id).await, ids)? else {
+            continue;
+        };
+        if !entry.is_open() {
+            return Ok(format!(
+                ". Dead letter {id} was already replayed or discarded"
+            ));
+        }
+        let check = letters.check_replay(&entry).await?;
+        if let (Some(obstacle), false) = (check.obstacle, check.can_force) {
+            return Ok(format!(". Forcing {id} is not advised: {obstacle}"));
+        }
+    }
+    Ok(String::new())
 }
 
 /// Lets a prompt ignore one of several rows that is gone. The action then reports it.

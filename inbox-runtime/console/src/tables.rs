@@ -5,8 +5,8 @@ use std::time::Duration;
 use inbox_runtime::Envelope;
 use inbox_runtime::admin::{
     AuditEntry, BlockedKey, ConsumerState, ConsumerStatus, DeadLetterCause, DeadLetterEntry,
-    DeadLetterReason, MessageCounts, Partition, ProcessState, ProcessedEntry, Status, TableStats,
-    Unfinished, WaitingDetails, WaitingEntry, WaitingState,
+    DeadLetterReason, MessageCounts, Partition, ProcessState, ProcessedEntry, ReplayCheck, Status,
+    TableStats, Unfinished, WaitingDetails, WaitingEntry, WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
 use serde::Serialize;
@@ -478,10 +478,17 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
     Table::new("Dead letter", "", [row]).without_empty("tenant")
 }
 
-/// Returns advice on how to resolve a dead letter.
-pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
+/// Returns the paragraphs that say how to resolve an open dead letter.
+pub(super) fn advice(entry: &DeadLetterEntry, check: &ReplayCheck) -> Vec<String> {
+    let obstacle = check.obstacle.as_ref();
+    let obstacle = obstacle.map(|why| format!("Replay: {}.", format::line(why)));
+    Vec::from_iter(remedy(entry).map(str::to_owned).into_iter().chain(obstacle))
+}
+
+/// Says what to fix before a replay, if the reason calls for a fix.
+fn remedy(entry: &DeadLetterEntry) -> Option<&'static str> {
     use DeadLetterReason as R;
-    match entry.reason {
+    Some(match entry.reason {
         R::InvalidId => {
             "If the message has an id in another place, pass that to `SourceConfig::id` and replay it. Otherwise, \
              resend the message with an id and discard this dead letter."
@@ -495,21 +502,8 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
             "If the payload is damaged, resend the message and discard this dead letter. If it is not meant to be \
              JSON, list the place of its type first in the source's `message_type`, then replay it."
         }
-        R::Blocked => {
-            "Another dead letter has the same message id. A replay reads the id again, which helps once you have \
-             corrected its place. To run this message under the same id, discard the other one and force a replay."
-        }
-        R::HandlerCommitted | R::EscapedWrites => {
-            "The handler may have committed only some of its writes. Check the data, then force a replay or discard \
-             the message."
-        }
-        R::Collision => {
-            "Another message has the same id. A replay reads the id again, which helps once you have corrected its \
-             place. A forced replay runs this message under the same id. If it is only a copy, discard it."
-        }
-        R::Late => {
-            "This message is too old to be checked for duplicates. If your data shows that it was never processed, \
-             force a replay. Otherwise, discard it."
+        R::Blocked | R::Collision | R::HandlerCommitted | R::EscapedWrites | R::Late => {
+            return None;
         }
         R::InvalidTenant => {
             "Correct the builder's `tenant` and replay, or have the producer resend it with a tenant and discard this."
@@ -520,7 +514,7 @@ pub(super) fn remedy(entry: &DeadLetterEntry) -> &'static str {
         }
         R::Canceled => "Replay the message to run it now, or discard it.",
         _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",
-    }
+    })
 }
 
 #[derive(Serialize)]

@@ -98,7 +98,7 @@ pub enum AdminError {
     /// The dead letter's message was or may have been processed, so a replay could apply it twice.
     #[error(
         "dead letter {id} (`{reason}`) needs a forced replay, because {explanation}; check the data, and either \
-         discard it or run the handler again with `force_replay` (`--force` in the CLI)"
+         discard it or run `inbox dead-letters replay {id} --force` (in code, `force_replay`)"
     )]
     NeedsForce {
         /// The id of the dead letter.
@@ -108,23 +108,22 @@ pub enum AdminError {
         /// Why a replay is not safe.
         explanation: &'static str,
     },
-    /// A forced bulk replay has left out a dead letter, because it never runs a message that may have taken effect.
-    #[error(
-        "dead letter {id} (`{reason}`) cannot be replayed in bulk, because {explanation}; check the data, and either \
-         discard it or repeat the command with its id in place of `--all` and the filter"
-    )]
-    NeedsOwnReplay {
+    /// The dead letter's id belongs to another message, of which it may be a mere retry.
+    #[error("dead letter {id} (`{reason}`) cannot be replayed this way, because {advice}")]
+    IdTaken {
         /// The id of the dead letter.
         id: i64,
         /// The [reason](super::DeadLetterEntry::reason) why the message was dead-lettered.
         reason: super::DeadLetterReason,
-        /// Why a replay is not safe.
-        explanation: &'static str,
+        /// What to check, and the commands that lead out.
+        advice: String,
     },
     /// Another open dead letter has the same consumer and message id. Only one of them can be processed.
     #[error(
         "dead letter {id} cannot be replayed: dead letter {other} is open with the same consumer and message id; \
-         discard the wrong one or, if the id is not unique, correct its place and replay dead letter {other} first"
+         discard a mere copy or, if the id is not unique, correct its place and first replay the later one, as \
+         `inbox dead-letters show {}` describes",
+        id.max(other)
     )]
     Conflict {
         /// The id of the dead letter that was to be replayed.
@@ -290,8 +289,8 @@ impl AdminError {
             self,
             Self::DeadLetterNotFound { .. }
                 | Self::NeedsForce { .. }
-                | Self::NeedsOwnReplay { .. }
                 | Self::Erased { .. }
+                | Self::IdTaken { .. }
                 | Self::Conflict { .. }
                 | Self::Changed { .. }
                 | Self::NotWaiting { .. }

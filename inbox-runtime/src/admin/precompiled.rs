@@ -53,7 +53,7 @@ async fn read_all<Db: InboxDatabase>(
     letters.count(filter).await?;
     letters.entry(id).await?;
     letters.get(id).await?;
-    letters.is_processed(entry).await?;
+    letters.check_replay(entry).await?;
     letters.list(filter).await?;
 
     let messages = admin.messages();

@@ -48,9 +48,9 @@ mod worker;
 pub(crate) use admin::{
     address::{address, read_server_name},
     audit::AuditRows,
-    dead::Requeued,
     find::{Search, existing_ids},
     scan::{RowKey, Scan},
+    traces::{Holder, Traces},
 };
 #[cfg(feature = "admin")]
 pub use admin::{

@@ -244,7 +244,8 @@ pub(super) enum DeadLetters {
         #[command(flatten)]
         target: Target,
         /// Replay even if the message was or may have been processed, is late, or has no valid creation time. This may
-        /// apply the message twice. With --all, it only accepts that claims may have expired
+        /// apply the message twice. With --all, it accepts that claims may have expired. With --all and --reason or
+        /// --cause, it also reads an id again that belongs to another message
         #[arg(long)]
         force: bool,
     },

@@ -22,7 +22,7 @@ use super::arguments::{
 use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
 use super::watch::watch;
-use crate::action::{Action, needs_force};
+use crate::action::Action;
 use crate::dashboard::{Access, Dashboard};
 use crate::outcome::MAX_ERRORS_SHOWN;
 use crate::queries::unsent;
@@ -481,19 +481,22 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             .envelope()
             .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
         let entry = &letter.entry;
-        let is_processed = self.admin.dead_letters().is_processed(entry).await?;
+        let check = self.admin.dead_letters().check_replay(entry).await?;
         output.record(
             "dead_letter",
             entry,
-            &tables::dead_letter(entry, is_processed),
+            &tables::dead_letter(entry, check.is_processed),
         );
-        output.value("is_processed", is_processed);
+        output.value("is_processed", check.is_processed);
         print_content(output, &envelope, Some(&entry.failure));
         if entry.is_open() {
-            output.print(tables::remedy(entry));
-            let force = if needs_force(entry) { " --force" } else { "" };
-            output.print(&format!("  inbox dead-letters replay {id}{force}"));
-            output.print(&format!("  inbox dead-letters discard {id}"));
+            for advice in tables::advice(entry, &check) {
+                output.print(&advice);
+            }
+            if check.obstacle.is_none() {
+                output.print(&format!("  inbox dead-letters replay {id}"));
+                output.print(&format!("  inbox dead-letters discard {id}"));
+            }
         }
         Ok(true)
     }

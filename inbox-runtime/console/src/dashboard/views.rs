@@ -12,7 +12,6 @@ use super::find::find;
 use super::frame::frame;
 use super::overview::{overview, system};
 use super::request::{PageError, PageRequest, Params};
-use crate::action::needs_force;
 use crate::format::{self, line, lines};
 use crate::queries::{Unsent, unsent};
 use crate::table::Cell;
@@ -230,29 +229,25 @@ async fn dead_letter<Db: InboxDatabase>(
     let envelope = letter
         .envelope()
         .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
-    let is_processed = admin.dead_letters().is_processed(entry).await?;
-    let can_be_forced = needs_force(entry)
-        || is_processed.is_none()
-        || matches!(
-            entry.reason,
-            DeadLetterReason::Collision | DeadLetterReason::Blocked
-        );
+    let check = admin.dead_letters().check_replay(entry).await?;
     let content = html! {
         div.heading {
             h1 { (title) }
-            @if entry.is_open() && !needs_force(entry) {
+            @if entry.is_open() && check.obstacle.is_none() {
                 (button(request, "Replay", "replay", Some(id)))
             }
-            @if entry.is_open() && can_be_forced {
+            @if entry.is_open() && check.can_force {
                 (button(request, "Force replay…", "force-replay", Some(id)))
             }
             (button(request, "Discard…", "discard", Some(id)))
             (button(request, "Forget…", "forget", Some(id)))
         }
-        (record(&tables::dead_letter(entry, is_processed)))
+        @if entry.is_open() {
+            @for advice in tables::advice(entry, &check) { p.note { (with_code(&advice)) } }
+        }
+        (record(&tables::dead_letter(entry, check.is_processed)))
         h2 { "Failure" }
         pre.failure { (with_code(&lines(&entry.failure))) }
-        @if entry.is_open() { p.note { (with_code(tables::remedy(entry))) } }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&envelope)) }
         (section_if_any(&tables::headers(&envelope)))

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::change::{Force, Record, can_join, subject};
+use super::change::{Record, can_join, subject};
 use super::handle::{DeadLetters, ReplayOutcome};
+use super::policy::Force;
 use crate::admin::{AdminError, BulkReport, CanChange, Filter, Progress};
 use crate::db::{DeadLetterEntry, DeadLetterReason, InboxDatabase, Session};
 

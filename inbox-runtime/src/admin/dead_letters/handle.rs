@@ -15,11 +15,11 @@ use crate::db::InboxDatabase;
 /// | `attempts_exhausted`, `rejected`, `undecodable` | The handler failed. | Fix it, then replay. |
 /// | `invalid_tenant` | The message has no valid tenant. | Fix `.tenant(..)` and replay, or resend and discard. |
 /// | `unknown_type` | No handler subscribes to the type. | Register one, then replay. |
-/// | `blocked` | Another dead letter has the same id. | Discard the wrong one and replay the other. |
+/// | `blocked` | Another dead letter has the same id. | The same as for a `collision`. |
 /// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
 /// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
 /// | `escaped_writes` | The handler wrote after its transaction had ended. | The same. |
-/// | `collision` | Another payload was processed with this id. | Fix the producer, then force a replay or discard. |
+/// | `collision` | Another message has this id. | [Correct the id, or discard a copy](crate::guide::sources#two-messages-with-the-same-id). |
 /// | `canceled` | An operator dead-lettered a waiting message. | Replay or discard. |
 ///
 /// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.
@@ -72,6 +72,28 @@ pub enum ReplayOutcome {
     AlreadyQueued,
     /// The message was already processed. Nothing was changed.
     Duplicate,
+}
+
+/// What a replay of a dead letter would do now. Returned by [`DeadLetters::check_replay`].
+///
+/// # Examples
+///
+/// ```
+/// # fn example(check: inbox_runtime::admin::ReplayCheck) {
+/// println!("{}", check.obstacle.as_deref().unwrap_or("ready for a replay"));
+/// # }
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplayCheck {
+    /// Why [`replay`](DeadLetters::replay) would not queue the message, and what to do instead. `None` if it would.
+    pub obstacle: Option<String>,
+    /// Whether to offer [`force_replay`](DeadLetters::force_replay). It is not offered if it would do no more than a
+    /// normal replay, only repeat a processed message, or share the steps of another one.
+    pub can_force: bool,
+    /// Whether the message has a claim, which means that it was processed. `false` does not prove the opposite for a
+    /// replayed dead letter, whose claim expires with the retention. `None` if the message has no id of its own.
+    pub is_processed: Option<bool>,
 }
 
 impl fmt::Display for ReplayOutcome {

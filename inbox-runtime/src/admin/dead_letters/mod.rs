@@ -1,19 +1,22 @@
 //! The public methods for dead letters. Their transactions are in `change.rs`.
 
+mod advice;
 mod bulk;
 mod change;
+mod facts;
 mod handle;
+mod policy;
 
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, BulkReport, CanChange, Filter, Page, Progress, Role};
 use crate::db::{
-    ClaimKey, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterId, DeadLetterRows,
-    InboxDatabase, StatisticsRows,
+    DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterId, DeadLetterRows,
+    InboxDatabase,
 };
 use bulk::Change;
-pub(super) use change::Force;
 use change::Record;
-pub use handle::{DeadLetters, ReplayOutcome};
+pub use handle::{DeadLetters, ReplayCheck, ReplayOutcome};
+pub(super) use policy::Force;
 
 /// The filter conditions that select dead letters.
 const CONDITIONS: &[&str] = &[
@@ -176,26 +179,29 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         reading.await?.ok_or(AdminError::DeadLetterNotFound { id })
     }
 
-    /// Checks whether a message with this dead letter's id has a claim, which means that it was processed.
-    ///
-    /// `false` does not prove the opposite for a replayed dead letter, whose claim expires with the retention. Returns
-    /// `None` if the dead letter has no consumer or no valid message id.
+    /// Checks what a [replay](Self::replay) of this dead letter would do now, without changing anything.
     ///
     /// # Errors
     ///
-    /// Returns an error if the query fails.
-    pub async fn is_processed(&self, entry: &DeadLetterEntry) -> Result<Option<bool>, AdminError> {
-        let Some(key) = ClaimKey::of_dead_letter(entry) else {
-            return Ok(None);
-        };
-        let reading = self.admin.read(|conn, statements| {
-            Box::pin(async move {
-                StatisticsRows::<Db>::new(conn, *statements)
-                    .is_processed(key)
-                    .await
-            })
-        });
-        reading.await.map(Some)
+    /// Returns an error if a query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let entry = admin.dead_letters().entry(7).await?;
+    /// if let Some(obstacle) = admin.dead_letters().check_replay(&entry).await?.obstacle {
+    ///     println!("{obstacle}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn check_replay(&self, entry: &DeadLetterEntry) -> Result<ReplayCheck, AdminError> {
+        let reading = self
+            .admin
+            .read(|conn, statements| Box::pin(facts::gather::<Db>(conn, statements, entry, false)));
+        Ok(advice::check(entry, &reading.await?))
     }
 
     /// Queues a dead letter's message for another run, with its attempt count reset.
@@ -207,8 +213,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
     /// mode, the message runs before the other waiting messages with the same ordering key.
     ///
-    /// The id is also read again for a `collision`, a `blocked` dead letter, and any other whose id a different message
-    /// has claimed. These keep no order. If the id still belongs to that message, the dead letter reopens.
+    /// This never repeats anything that was applied or begun under the message's recorded id and consumer.
     ///
     /// `id` is the dead letter's id, not the message id.
     ///
@@ -222,7 +227,10 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     ///   since it failed.
     /// - The message is [late](super::DeadLetterReason::Late).
     ///
-    /// Returns [`AdminError::Conflict`] if another open dead letter has the same consumer and message id. Also returns
+    /// Returns [`AdminError::IdTaken`] for a `collision`, a `blocked` dead letter, and any other whose id belongs to
+    /// another message. See [`force_replay_all`](Self::force_replay_all).
+    ///
+    /// Returns [`AdminError::Conflict`] if a later open dead letter has the same consumer and message id. Also returns
     /// an error if the dead letter does not exist or a statement fails.
     pub async fn replay(&self, id: impl Into<DeadLetterId>) -> Result<ReplayOutcome, AdminError>
     where
@@ -239,7 +247,8 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// **This gives up the exactly-once guarantee for this message**, so check your data first:
     ///
     /// - If the reason is `handler_committed`, the writes that the handler committed are applied again.
-    /// - If the reason is `collision`, both messages are processed under the same id.
+    /// - If the reason is `collision`, both messages are processed under the same id, so a mere copy is applied again.
+    ///   They also share their idempotency keys and the results of their steps.
     /// - If an earlier replay or a copy was processed, the message is applied again.
     ///
     /// In these cases the replay is a *rerun*. The messages that it publishes get new ids, so the next service processes
@@ -252,7 +261,8 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`replay`](Self::replay), except for [`AdminError::NeedsForce`].
+    /// Returns [`AdminError::IdTaken`] while another message with its id is waiting, and [`AdminError::Conflict`] while
+    /// another dead letter blocks it. Also returns an error if the dead letter does not exist or a statement fails.
     pub async fn force_replay(
         &self,
         id: impl Into<DeadLetterId>,
@@ -262,7 +272,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     {
         let DeadLetterId(id) = id.into();
         let action = format!("force-replay dead letter {id}");
-        let work = self.replay_one(id, Force::Yes);
+        let work = self.replay_one(id, Force::ByNumber);
         self.admin.audited(action, work, ToString::to_string).await
     }
 
@@ -375,7 +385,13 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     ///
     /// Such a message is still a duplicate if it has a claim. **If a copy was processed and its claim has expired, the
     /// message is applied twice.** This never starts a rerun. A dead letter that needs one is reported as
-    /// [`AdminError::NeedsOwnReplay`], and can only be [forced](Self::force_replay) by its id.
+    /// [`AdminError::NeedsForce`], and can only be [forced](Self::force_replay) by its id.
+    ///
+    /// If the filter has a `reason` or a `cause`, this also reads the id again for a dead letter whose id belongs to
+    /// another message, such as a `collision`. **If the id or the consumer has changed since, a dead letter that is only
+    /// a retry of an applied message runs again.** These messages keep no order. If the id is still taken, the dead
+    /// letter reopens. One that has begun a [step](crate::Steps) keeps its id, and is reported as
+    /// [`AdminError::IdTaken`].
     ///
     /// # Errors
     ///
@@ -398,8 +414,11 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     where
         R: CanChange,
     {
-        self.replay_matching(filter, &mut progress, Force::Bulk)
-            .await
+        let force = match filter.names_cause() {
+            true => Force::ByCause,
+            false => Force::Bulk,
+        };
+        self.replay_matching(filter, &mut progress, force).await
     }
 
     async fn replay_matching(

@@ -15,17 +15,6 @@ use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::status::MessageStatus;
 use crate::db::values::status::MessageStatus::{Dead, Done, Stopped, Waiting};
 
-/// The result of queueing a dead letter's message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Requeued {
-    /// The message had no row, or a dead one.
-    New,
-    /// The message's row showed that it was processed.
-    WasDone,
-    /// The message already has an unfinished row, so nothing has changed.
-    AlreadyQueued,
-}
-
 struct Locked {
     id: i64,
     status: Option<MessageStatus>,
@@ -47,28 +36,18 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(is_skipped)
     }
 
-    /// Copies a dead letter's message into this table, due now.
+    /// Copies a dead letter's message into this table, due now. Returns `false` if its id has an unfinished row.
     pub(crate) async fn queue_dead_letter(
         &mut self,
         entry: &DeadLetterEntry,
-        key: Option<ClaimKey<'_>>,
-    ) -> sqlx::Result<Requeued> {
-        let Some(key) = key else {
-            return Ok(match self.queue_unidentified(entry).await? {
-                true => Requeued::New,
-                false => Requeued::AlreadyQueued,
-            });
-        };
-        if self.has_unidentified_replay(entry).await? {
-            return Ok(Requeued::AlreadyQueued);
-        }
+        key: ClaimKey<'_>,
+    ) -> sqlx::Result<bool> {
         // Check first, because MySQL counts a row that an upsert leaves unchanged as affected.
         let row = self.lock_row(key).await?;
-        let requeued = match row.as_ref().map(|row| row.status) {
-            None | Some(Some(Dead | Stopped)) => Requeued::New,
-            Some(Some(Done)) => Requeued::WasDone,
-            Some(_) => return Ok(Requeued::AlreadyQueued),
-        };
+        let has_ended = |row: &Locked| matches!(row.status, Some(Dead | Stopped | Done));
+        if !row.as_ref().is_none_or(has_ended) {
+            return Ok(false);
+        }
         let dequeued = row.and_then(|row| Some((row.id, row.ordering_key?)));
         let letter = DeadLetterRows::<Db>::new(self.conn, self.statements).read(entry.id.0);
         let letter = letter.await?.ok_or(sqlx::Error::RowNotFound)?;
@@ -94,11 +73,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 .await?;
             self.reorder(key.consumer, &[&ordering_key]).await?;
         }
-        Ok(if is_queued {
-            requeued
-        } else {
-            Requeued::AlreadyQueued
-        })
+        Ok(is_queued)
     }
 
     /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key. The row of a rerun

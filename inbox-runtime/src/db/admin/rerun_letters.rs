@@ -1,11 +1,10 @@
 //! Turns a replayed dead letter into a rerun, and restores a stored message whose rerun was discarded.
 
-use std::time::Duration;
-
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey, ExistingClaim};
 use crate::db::tables::stored::rows::StoredRows;
+use crate::db::values::content::Received;
 use crate::db::values::status::MessageStatus::Done;
 
 impl<Db: Dialect> StoredRows<'_, Db> {
@@ -38,15 +37,11 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         // one has run.
         let tables = Db::table_names(self.statements);
         let claim = claim::select::<Db>(self.conn, tables, key, "payload_hash, message_type");
-        if let Some(claim) = claim.await? {
-            let claim = ExistingClaim {
-                payload_hash: claim.optional_bytes(0)?,
-                message_type: claim.optional_text(1)?,
-                age: Duration::ZERO,
-            };
-            if claim.differs_from_stored(row.bytes(0)?.into(), row.optional_text(1)?.as_deref()) {
-                return Ok(false);
-            }
+        let message = Received::stored(row.bytes(0)?.into(), row.optional_text(1)?.as_deref());
+        if let Some(claim) = claim.await?
+            && ExistingClaim::read(&claim)?.differs_from(message.content())
+        {
+            return Ok(false);
         }
         let done = format!("status = {Done}, done_at = {}", Db::CURRENT_TIME);
         self.update(&done, &format!("id = {id}"))

@@ -242,12 +242,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
             time_literal::<Db>(time),
         ));
         let older = older.id(key.consumer).uncached();
-        Ok(!self.is_processed(key).await? && older.optional(self.conn).await?.is_some())
-    }
-
-    /// Returns `true` if the message has a claim.
-    pub(crate) async fn is_processed(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
-        let row = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
-        Ok(row.is_some())
+        let claim = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
+        Ok(claim.is_none() && older.optional(self.conn).await?.is_some())
     }
 }

@@ -3,16 +3,14 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
-use bytes::Bytes;
 use inbox_core::__internal::{PayloadHash, StoredId};
-use inbox_core::Envelope;
 
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, time_literal};
 use crate::db::driver::query::{Driver, Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::from_micros;
-use crate::db::values::content::{Content, Received};
+use crate::db::values::content::Content;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::failure_text::storable;
 
@@ -320,17 +318,19 @@ pub struct ExistingClaim {
 }
 
 impl ExistingClaim {
+    /// Reads a row that starts with the columns `payload_hash` and `message_type`.
+    pub(in crate::db) fn read<Db: Driver>(row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            payload_hash: row.optional_bytes(0)?,
+            message_type: row.optional_text(1)?,
+            age: Duration::ZERO,
+        })
+    }
+
     /// Returns `true` if the claim was made for a message with another type or payload.
     pub(crate) fn differs_from(&self, content: Content<'_>) -> bool {
         content.has_other_type(self.message_type.as_deref())
             || PayloadHash::of(&content.original.payload).differs_from(self.payload_hash.as_deref())
-    }
-
-    /// Like [`differs_from`](Self::differs_from), for a message that was read from a table.
-    pub(crate) fn differs_from_stored(&self, payload: Bytes, message_type: Option<&str>) -> bool {
-        let mut received = Received::new(Envelope::new(payload));
-        received.recorded_type = message_type.map(Box::from);
-        self.differs_from(received.content())
     }
 }
 

@@ -436,6 +436,21 @@ impl Filter {
         self.all_consumers || self.consumer.is_some() || self.id.is_some()
     }
 
+    /// Returns `true` if the filter selects dead letters by [`reason`](Self::reason) or [`cause`](Self::cause).
+    ///
+    /// Only then does a [forced bulk replay](crate::admin::DeadLetters::force_replay_all) read a taken id again.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::{DeadLetterReason, Filter};
+    /// assert!(Filter::new().reason(DeadLetterReason::Collision).names_cause());
+    /// ```
+    #[must_use]
+    pub const fn names_cause(&self) -> bool {
+        self.reason.is_some() || self.cause.is_some()
+    }
+
     /// Returns the message ids that may lack their scope.
     pub(crate) fn unresolved_ids(&self) -> impl Iterator<Item = &str> {
         let ids = self.message_ids.as_ref().filter(|_| !self.is_resolved);

@@ -7,6 +7,7 @@ use inbox_core::__internal::{InvalidDocument, read_document, write_document};
 use inbox_core::Envelope;
 
 use super::failure_text::storable;
+use crate::db::driver::query::{Driver, Row};
 
 /// The owned form of [`Content`].
 #[derive(Debug, Clone)]
@@ -29,6 +30,14 @@ impl Received {
             recorded_type: None,
             caused_by: None,
             needs_transform: false,
+        }
+    }
+
+    /// Describes a message in a table by the parts that tell it from others with its id.
+    pub(in crate::db) fn stored(payload: Bytes, message_type: Option<&str>) -> Self {
+        Self {
+            recorded_type: message_type.map(Box::from),
+            ..Self::new(Envelope::new(payload))
         }
     }
 
@@ -82,6 +91,12 @@ impl<'a> Content<'a> {
     /// Returns `true` if both this message and a row have a type, and the types differ.
     pub(in crate::db) fn has_other_type(self, stored: Option<&str>) -> bool {
         stored.is_some_and(|stored| self.message_type().is_some_and(|own| own != stored))
+    }
+
+    /// Returns `true` if a row that starts with the columns `payload` and `message_type` has another message.
+    pub(in crate::db) fn differs_from_row<Db: Driver>(self, row: &Row<Db>) -> sqlx::Result<bool> {
+        let has_other_type = self.has_other_type(row.optional_text(1)?.as_deref());
+        Ok(has_other_type || row.bytes(0)? != self.original.payload)
     }
 
     /// Returns the value of the `headers` column.

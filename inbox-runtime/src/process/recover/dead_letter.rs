@@ -27,18 +27,20 @@ use crate::process::transform::TransformError;
 const STORING: &str = "storing the dead letter";
 
 const BLOCKED: &str = "a message with the same id and another type or a different payload was \
-    dead-lettered. If the id is not unique, correct its place and replay these dead letters. If copies of one message \
-    differ, set `SourceConfig::retries_vary` and discard this one. If this is a correction, discard the first and force \
-    a replay of this one";
+    dead-lettered. If the id is not unique, correct its place, and replay as `inbox dead-letters show` describes. If \
+    copies of one message differ, set `SourceConfig::retries_vary` and discard this one. If this is a correction, \
+    discard the first and force a replay of this one";
 
 const COLLISION: &str = "an earlier message has the same id and another type or a different payload, so this one was \
     not applied. If the id is not unique, correct its place with `SourceConfig::id` or the handler's `id`, and replay \
-    these dead letters. If copies of one message differ, set `SourceConfig::retries_vary` and discard them";
+    as `inbox dead-letters show` describes. If copies of one message differ, set `SourceConfig::retries_vary` and \
+    discard them";
 
 /// A local source has neither a place for its ids nor `retries_vary`.
 pub(crate) const LOCAL_COLLISION: &str = "an earlier local message has the same id and another type or a different \
-    payload, so this one was not applied. If the id is not unique, correct the publisher's `.id(..)`, and force a \
-    replay of this dead letter. If one message was published twice, discard it";
+    payload, so this one was not applied. If the id is not unique, correct the publisher's `.id(..)`, check this \
+    message's external calls, and publish it again under a new id. If one message was published twice, check with \
+    `inbox find` that the first is processed or kept, and discard this one";
 
 pub(crate) const LATE: &str = "the message was created before the consumer's retention began, so it may be a \
     duplicate whose claim was purged; check the data, then discard it or force a replay";

@@ -13,7 +13,9 @@ use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{DROP_INBOX_TABLES, TestDatabase, unique, workers};
 use inbox_runtime::__internal::{HandlerSpec, Isolation, Mode};
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{Admin, AdminError, Filter, Operator, ReplayOutcome, RerunRequest};
+use inbox_runtime::admin::{
+    Admin, AdminError, DeadLetterReason, Filter, Operator, ReplayOutcome, RerunRequest,
+};
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::monitor::AlertKind;
@@ -115,7 +117,7 @@ impl<Db: TestDatabase> System<Db> {
             behaviors: service.messages.iter().map(|it| it.behavior).collect(),
             crash: match step.operation.behavior() {
                 Some(Behavior::Crash(point)) if service.events.crashes => {
-                    Some((point, self.identity(message).0))
+                    Some((point, Some(self.identity(message).0)))
                 }
                 _ => None,
             },
@@ -389,7 +391,12 @@ impl<Db: TestDatabase> System<Db> {
                 self.broker.publish_redelivered(queue, other);
             }
             ReplayCollision => {
-                return Ok(letters.replay(collision().await).await? == ReplayOutcome::Queued);
+                let refused = letters.replay(collision().await).await;
+                assert!(refused.is_err(), "an id was given up without force");
+                let filter = filter
+                    .consumer(consumer)
+                    .reason(DeadLetterReason::Collision);
+                return Ok(letters.force_replay_all(&filter, drop).await?.changed == 1);
             }
             ForgetCollision => letters.forget(collision().await).await?,
             Rerun(_) => {

@@ -520,7 +520,13 @@ on_each_database_tiered!(
         let dead_letters = sandbox.admin().await.dead_letters();
         let mut answers = Vec::new();
         for id in ["m-1", "m-2", "m-3"] {
-            let entry = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
+            // A waiting row with another payload would be another message.
+            let message = if id == "m-1" {
+                order(id)
+            } else {
+                order(id).with_body("")
+            };
+            let entry = keeper.keep(DeadLetterReason::Rejected, &message).await;
             answers.push(dead_letters.replay(entry).await.unwrap());
             let is_open = dead_letters.get(entry).await.unwrap().entry.is_open();
             assert_eq!(is_open, id != "m-1", "{id}");
@@ -630,7 +636,7 @@ on_each_database_tiered!(
         ] {
             let id = keeper.keep(reason, &order(message)).await;
             process(&sandbox, message).await;
-            // A normal replay of a collision reads its id again instead.
+            // The claim is that of an equal copy, so a normal replay of the collision is a duplicate.
             if reason != DeadLetterReason::Collision {
                 let error = dead_letters.replay(id).await.unwrap_err();
                 assert!(matches!(error, AdminError::NeedsForce { .. }), "{error:?}");
@@ -666,9 +672,10 @@ on_each_database_tiered!(
         let sql = "INSERT INTO inbox_messages (consumer_name, message_id, source, headers, payload) \
                    VALUES ('billing', 'm-3', 'orders', '{}', '')";
         sandbox.run(sql).await;
-        assert_eq!(
-            dead_letters.force_replay(id).await.unwrap(),
-            ReplayOutcome::AlreadyQueued
+        let refused = dead_letters.force_replay(id).await;
+        assert!(
+            matches!(refused, Err(AdminError::IdTaken { .. })),
+            "{refused:?}"
         );
         assert_eq!(sandbox.claims("m-3").await, 1);
     }
@@ -723,7 +730,7 @@ on_each_database_tiered!(
                 &Envelope::new("second").id("m-1"),
             )
             .await;
-        // A normal replay of the blocked one would read its id again.
+        // A normal replay of the blocked one is refused, because its id is taken.
         for (refused, other) in [
             (dead_letters.replay(first).await, second),
             (dead_letters.force_replay(first).await, second),
@@ -984,7 +991,7 @@ on_each_database_tiered!(
         assert_eq!((queued + report.changed, report.skipped), (157, 1));
         let failed = Vec::from_iter(report.errors.iter().map(|(id, _)| i64::from(*id)));
         // Conflicts are tried again at the end.
-        assert_eq!(failed, [all[90], all[50], other], "{report:?}");
+        assert_eq!(failed, [all[90], other, all[50]], "{report:?}");
         assert_eq!(
             sandbox.claims_total().await,
             1,

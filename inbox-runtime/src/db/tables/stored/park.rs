@@ -63,12 +63,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             "SELECT payload, message_type FROM {} WHERE {BY_KEY} AND status NOT IN ({Done}, {Dead}, {Stopped})",
             self.table
         );
-        let Some(row) = key.query::<Db>(select).optional(self.conn).await? else {
-            return Ok(None);
-        };
-        let has_other_type = content.has_other_type(row.optional_text(1)?.as_deref());
-        Ok(Some(
-            has_other_type || row.bytes(0)? != content.original.payload,
-        ))
+        let row = key.query::<Db>(select).optional(self.conn).await?;
+        row.map(|row| content.differs_from_row(&row)).transpose()
     }
 }

@@ -71,17 +71,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(())
     }
 
-    /// Queues a locked dead letter that has no claim key. Returns `false` if its last replay still has a row.
-    pub(in crate::db) async fn queue_unidentified(
-        &mut self,
-        entry: &DeadLetterEntry,
-    ) -> sqlx::Result<bool> {
+    /// Queues a locked dead letter whose id is to be read again.
+    pub(crate) async fn queue_unidentified(&mut self, entry: &DeadLetterEntry) -> sqlx::Result<()> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let letters = &Db::table_names(self.statements).dead_letters;
         let origin = Origin::Replayed(entry.id.0);
-        if self.has_unidentified_replay(entry).await? {
-            return Ok(false);
-        }
         let recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
         let (consumers, recipients) = rows_for(entry.consumer.as_deref(), &recipients)?;
         for consumer in consumers {
@@ -92,7 +86,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             self.insert_copy(insert.id(consumer).text(recipients.as_deref()))
                 .await?;
         }
-        Ok(true)
+        Ok(())
     }
 
     pub(in crate::db) async fn has_unidentified_replay(

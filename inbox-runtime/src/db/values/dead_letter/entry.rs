@@ -77,6 +77,9 @@ pub struct DeadLetterEntry {
     /// The id and tenant under which the message is claimed, if they are valid.
     #[serde(skip)]
     pub(in crate::db) valid_id: Option<MessageId>,
+    /// The id of its cause, unless it was erased.
+    #[serde(skip)]
+    pub(crate) cause: Option<String>,
     #[serde(skip)]
     pub(in crate::db) is_open: bool,
 }
@@ -88,7 +91,7 @@ impl DeadLetterEntry {
         self.is_open
     }
 
-    /// Returns `true` if the entry's id belongs to another message, so that a normal replay must read the id again.
+    /// Returns `true` if the reason says that the entry's id belongs to another message.
     pub(crate) const fn has_taken_id(&self) -> bool {
         use DeadLetterReason::{Blocked, Collision};
         matches!(self.reason, Blocked | Collision) && self.rerun.is_none()

@@ -34,11 +34,11 @@ pub enum DeadLetterReason {
     /// The transaction ended while the handler ran behind a [transaction pooler](crate::guide::databases#postgresql),
     /// so its later writes may have been committed without a claim. Only a forced replay runs the message.
     EscapedWrites,
-    /// The consumer has an open or discarded dead letter with the same id and another type or payload. A replay reads
-    /// the id again.
+    /// The consumer has an open or discarded dead letter with the same id and another type or payload. Only a
+    /// forced replay runs the message.
     Blocked,
-    /// A message with the same id and another type or payload was processed or is waiting. Its claim is kept. A replay
-    /// reads the id again.
+    /// A message with the same id and another type or payload was processed or is waiting. Its claim is kept. Only a
+    /// forced replay runs the message.
     Collision,
     /// The stored handler has `order_by`, but the message has no ordering key. A replay runs it without ordering.
     NoOrderingKey,

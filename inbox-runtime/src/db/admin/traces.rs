@@ -1,0 +1,122 @@
+//! Reads what the other tables hold under a dead letter's id, and whose message it is. This takes no locks.
+
+use inbox_core::__internal::PayloadHash;
+
+use crate::db::database::Storing;
+use crate::db::tables::claim::{self, BY_KEY, ClaimKey, ExistingClaim};
+use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::stored::rows::StoredRows;
+use crate::db::values::content::Received;
+use crate::db::values::dead_letter::DeadLetterEntry;
+use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
+
+/// The message that a claim or a row belongs to, seen from a dead letter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Holder {
+    /// The dead letter's message, or an equal copy.
+    Own,
+    /// One with another type or payload. Nothing tells whether it is a different message, or a retry that varies.
+    Other,
+}
+
+impl Holder {
+    const fn of(differs: bool) -> Self {
+        if differs { Self::Other } else { Self::Own }
+    }
+}
+
+/// What a dead letter's message and others with its id have left.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Traces {
+    pub(crate) claim: Option<Holder>,
+    /// Whether the claim shows that the dead letter's rerun has taken effect.
+    pub(crate) has_applied_rerun: bool,
+    /// The row that waits or runs under the id. A replay that has yet to be identified counts as its own.
+    pub(crate) waiting: Option<Holder>,
+    /// The row of a processed stored message, which can outlast its claim.
+    pub(crate) done: Option<Holder>,
+    /// The oldest other dead letter that blocks the id.
+    pub(crate) blocked_by: Option<i64>,
+    /// Whether a step has this payload's hash, or no result.
+    pub(crate) may_have_own_step: bool,
+    /// Whether a step is not proven to be this message's.
+    pub(crate) may_have_other_step: bool,
+}
+
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Reads the traces of a dead letter. Set `has_new_claim` if the open transaction has inserted its claim.
+    pub(crate) async fn traces(
+        &mut self,
+        entry: &DeadLetterEntry,
+        has_new_claim: bool,
+    ) -> sqlx::Result<Traces> {
+        let mut traces = match ClaimKey::of_forced_replay(entry) {
+            Some(key) => self.traces_under(key, entry, has_new_claim).await?,
+            None => Traces::default(),
+        };
+        if self.has_unidentified_replay(entry).await? {
+            traces.waiting = Some(Holder::Own);
+        }
+        Ok(traces)
+    }
+
+    async fn traces_under(
+        &mut self,
+        key: ClaimKey<'_>,
+        entry: &DeadLetterEntry,
+        has_new_claim: bool,
+    ) -> sqlx::Result<Traces> {
+        let (tables, id) = (Db::table_names(self.statements), entry.id.0);
+        let letters = DeadLetterRows::<Db>::new(self.conn, self.statements);
+        let mut traces = Traces {
+            blocked_by: letters.other_blocking(key, id).await?,
+            ..Traces::default()
+        };
+        let columns = "payload_hash, message_type, rerun";
+        let claim = match has_new_claim {
+            true => None,
+            false => claim::select::<Db>(self.conn, tables, key, columns).await?,
+        };
+        let row = key.query::<Db>(format!(
+            "SELECT payload, message_type, status FROM {} WHERE {BY_KEY} AND status NOT IN ({Dead}, {Stopped})",
+            self.table
+        ));
+        let row = row.uncached().optional(self.conn).await?;
+        let steps = format!("SELECT payload_hash FROM {} WHERE {BY_KEY}", tables.steps);
+        let steps = key.query::<Db>(steps).uncached().all(self.conn).await?;
+        // Most dead letters have nothing to be compared with, so their payloads are not read.
+        if claim.is_none() && row.is_none() && steps.is_empty() {
+            return Ok(traces);
+        }
+        let letters = DeadLetterRows::<Db>::new(self.conn, self.statements);
+        let Some(letter) = letters.read(id).await? else {
+            return Ok(traces);
+        };
+        let hash = PayloadHash::of(&letter.payload);
+        let message = Received::stored(letter.payload, entry.message_type.as_deref());
+        // A step records no type, so its hash tells two messages apart only if their payloads differ.
+        let mut has_unique_hash = false;
+        if let Some(found) = claim {
+            let claim = ExistingClaim::read(&found)?;
+            has_unique_hash = hash.differs_from(claim.payload_hash.as_deref());
+            traces.claim = Some(Holder::of(claim.differs_from(message.content())));
+            traces.has_applied_rerun =
+                entry.rerun.is_some() && found.optional_text("rerun")? == entry.rerun;
+        }
+        if let Some(row) = row {
+            let holder = Some(Holder::of(message.content().differs_from_row(&row)?));
+            match MessageStatus::read(&row)? {
+                Some(Done) => traces.done = holder,
+                _ => traces.waiting = holder,
+            }
+        }
+        for step in steps {
+            // Only a result has a hash.
+            let of_step = step.optional_bytes(0)?;
+            let is_other = hash.differs_from(of_step.as_deref());
+            traces.may_have_own_step |= !is_other;
+            traces.may_have_other_step |= is_other || of_step.is_none() || !has_unique_hash;
+        }
+        Ok(traces)
+    }
+}
