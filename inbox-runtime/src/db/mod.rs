@@ -107,7 +107,7 @@ pub(crate) use tables::stored::{
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::blocking_session::BlockingSession;
 pub use values::content::Content;
-pub(crate) use values::content::Received;
+pub(crate) use values::content::{Difference, Received};
 pub(crate) use values::dead_letter::INVENTORY;
 pub use values::dead_letter::{
     DeadLetter, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterReason,

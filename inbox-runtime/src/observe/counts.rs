@@ -93,7 +93,7 @@ pub struct Counts {
     /// attempts.
     pub unknown_commits: u64,
     /// Messages that had the id of a processed or waiting message, but another type or payload. They were
-    /// dead-lettered, unless their source has [`retries_vary`](crate::SourceConfig::retries_vary).
+    /// dead-lettered, unless only the payload differs and [retries vary](crate::SourceConfig::retries_vary).
     pub collisions: u64,
     /// Failed attempts to store, park or dead-letter a message. The delivery stays unacknowledged and is retried.
     pub not_stored: u64,

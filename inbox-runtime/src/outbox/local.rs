@@ -309,7 +309,7 @@ async fn store<Db: InboxDatabase>(
         let (reason, text) = match outcome {
             StoreOutcome::Stored => continue,
             StoreOutcome::Late => (DeadLetterReason::Late, LATE),
-            StoreOutcome::Known(copy) if !copy.differs => {
+            StoreOutcome::Known(copy) if copy.difference.is_none() => {
                 if copy.is_dead {
                     let letters = session.dead_letters();
                     letters

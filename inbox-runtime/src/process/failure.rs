@@ -7,6 +7,7 @@ use inbox_core::__internal::{ErrorClass, HandlerSpec};
 use inbox_core::HandlerError;
 
 use super::outcome::{Fault, Retry};
+use super::taken_id::TakenBy;
 use crate::db::{FailureText, InboxDatabase, Session};
 
 pub(super) enum Abort<Db: InboxDatabase> {
@@ -19,7 +20,7 @@ pub(super) enum Abort<Db: InboxDatabase> {
     /// A single message won its claim, which this session still holds, but must not run.
     Blocked(Blocked, Box<Session<Db>>),
     /// A single message's payload differs from the one that was processed under its id.
-    Collision,
+    Collision(TakenBy),
 }
 
 impl<Db: InboxDatabase> Abort<Db> {
@@ -32,7 +33,7 @@ impl<Db: InboxDatabase> Abort<Db> {
             },
             Self::UnknownCommit(error) => Some(FailureText::of_error(error)),
             Self::Blocked(Blocked::Undecodable(text), _) => Some(text.clone()),
-            Self::Retry(_) | Self::Blocked(..) | Self::Collision => None,
+            Self::Retry(_) | Self::Blocked(..) | Self::Collision(_) => None,
         }
     }
 }

@@ -9,7 +9,7 @@ use inbox_core::MessageId;
 
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, PERSISTENT_AFTER};
-use crate::db::{ClaimMark, Content, FailureText, Lease, RowKind};
+use crate::db::{ClaimMark, Content, Difference, FailureText, Lease, RowKind};
 use crate::observe::{Counters, Event, HeldMessage, Setback};
 
 pub(crate) struct Message<'a> {
@@ -19,7 +19,7 @@ pub(crate) struct Message<'a> {
     pub(crate) source: &'a str,
     /// Whether the source is a local destination.
     pub(crate) is_local: bool,
-    /// Whether the source has declared that copies of one message can differ.
+    /// Whether copies of one message can have different payloads.
     pub(crate) retries_vary: bool,
     /// The value of `messaging.system` in traces.
     pub(crate) system: &'static str,
@@ -83,14 +83,15 @@ impl<'a> Message<'a> {
         PayloadHash::of(&self.content.original.payload)
     }
 
-    /// Returns `true` if the message must be dead-lettered because it `differs` from the first one with its id.
+    /// Returns the `difference` from the first message with this id, if that makes this one a dead letter.
     ///
-    /// If retries vary, it is a copy all the same. It is counted here, because it gets no dead letter.
-    pub(super) fn collides(&self, differs: bool) -> bool {
-        if differs && self.retries_vary {
+    /// If retries vary, another payload is a copy all the same. It is counted here, because it gets no dead letter.
+    pub(super) fn collides(&self, difference: Option<Difference>) -> Option<Difference> {
+        if difference == Some(Difference::Payload) && self.retries_vary {
             self.counters.count(Event::Collision);
+            return None;
         }
-        differs && !self.retries_vary
+        difference
     }
 
     /// Returns the consumer that the message was routed to, even if its transform has failed since.

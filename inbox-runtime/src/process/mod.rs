@@ -20,6 +20,7 @@ mod sharing;
 mod stages;
 mod steps;
 mod suspended;
+mod taken_id;
 mod transform;
 
 pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
@@ -30,9 +31,10 @@ pub(crate) use message::{History, LeasedRow, Message, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use recover::{
-    Action, Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late, finish_copy,
-    log_dead_letter, park, park_unidentified, route_row,
+    Action, Invalid, LATE, dead_letter_invalid, dead_letter_late, finish_copy, log_dead_letter,
+    park, park_unidentified, route_row,
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::Sharing;
+pub(crate) use taken_id::LOCAL_COLLISION;
 pub(crate) use transform::TransformError;

@@ -16,8 +16,9 @@ use super::message::Message;
 use super::outcome::Retry;
 use super::report::{commit_failed, infrastructure, statement};
 use super::suspended::{Request, Suspended};
+use super::taken_id::TakenBy;
 use crate::connection::with_timeout;
-use crate::db::{ClaimKey, InboxDatabase, Session, StepLease, StepState, StepWrite};
+use crate::db::{ClaimKey, Difference, InboxDatabase, Session, StepLease, StepState, StepWrite};
 use crate::observe::FailPoint;
 
 /// How many times storing a result is tried while the database accepts connections.
@@ -112,11 +113,10 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 payload_hash,
             } => {
                 let hash = self.message.payload_hash();
-                if self
-                    .message
-                    .collides(hash.differs_from(payload_hash.as_deref()))
-                {
-                    return Err(Abort::Collision);
+                let differs = hash.differs_from(payload_hash.as_deref());
+                let difference = differs.then_some(Difference::Payload);
+                if self.message.collides(difference).is_some() {
+                    return Err(Abort::Collision(TakenBy::Step));
                 }
                 Ok(Some(result))
             }

@@ -39,7 +39,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let claim = claim::select::<Db>(self.conn, tables, key, "payload_hash, message_type");
         let message = Received::stored(row.bytes(0)?.into(), row.optional_text(1)?.as_deref());
         if let Some(claim) = claim.await?
-            && ExistingClaim::read(&claim)?.differs_from(message.content())
+            && ExistingClaim::read(&claim)?
+                .difference(message.content())
+                .is_some()
         {
             return Ok(false);
         }

@@ -6,7 +6,7 @@ use crate::db::database::Storing;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey, ExistingClaim};
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::stored::rows::StoredRows;
-use crate::db::values::content::Received;
+use crate::db::values::content::{Difference, Received};
 use crate::db::values::dead_letter::DeadLetterEntry;
 use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
 
@@ -20,8 +20,8 @@ pub(crate) enum Holder {
 }
 
 impl Holder {
-    const fn of(differs: bool) -> Self {
-        if differs { Self::Other } else { Self::Own }
+    fn of(difference: Option<Difference>) -> Self {
+        difference.map_or(Self::Own, |_| Self::Other)
     }
 }
 
@@ -99,12 +99,12 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if let Some(found) = claim {
             let claim = ExistingClaim::read(&found)?;
             has_unique_hash = hash.differs_from(claim.payload_hash.as_deref());
-            traces.claim = Some(Holder::of(claim.differs_from(message.content())));
+            traces.claim = Some(Holder::of(claim.difference(message.content())));
             traces.has_applied_rerun =
                 entry.rerun.is_some() && found.optional_text("rerun")? == entry.rerun;
         }
         if let Some(row) = row {
-            let holder = Some(Holder::of(message.content().differs_from_row(&row)?));
+            let holder = Some(Holder::of(message.content().difference_from_row(&row)?));
             match MessageStatus::read(&row)? {
                 Some(Done) => traces.done = holder,
                 _ => traces.waiting = holder,

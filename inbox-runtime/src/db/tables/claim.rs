@@ -10,7 +10,7 @@ use crate::db::driver::dialect::{Dialect, time_literal};
 use crate::db::driver::query::{Driver, Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::from_micros;
-use crate::db::values::content::Content;
+use crate::db::values::content::{Content, Difference};
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::failure_text::storable;
 
@@ -327,10 +327,11 @@ impl ExistingClaim {
         })
     }
 
-    /// Returns `true` if the claim was made for a message with another type or payload.
-    pub(crate) fn differs_from(&self, content: Content<'_>) -> bool {
-        content.has_other_type(self.message_type.as_deref())
-            || PayloadHash::of(&content.original.payload).differs_from(self.payload_hash.as_deref())
+    /// Compares a message with the one that the claim was made for. Returns `None` for a copy.
+    pub(crate) fn difference(&self, content: Content<'_>) -> Option<Difference> {
+        let hash = PayloadHash::of(&content.original.payload);
+        let has_other_payload = hash.differs_from(self.payload_hash.as_deref());
+        content.difference(self.message_type.as_deref(), has_other_payload)
     }
 }
 

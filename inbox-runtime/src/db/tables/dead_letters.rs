@@ -12,7 +12,7 @@ use super::filter::{DeadLetterState, Filter};
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id, list};
 use crate::db::driver::query::{Query, Row, all_rows};
 use crate::db::driver::time::microseconds;
-use crate::db::values::content::Content;
+use crate::db::values::content::{Content, Difference};
 use crate::db::values::dead_letter::{
     DeadLetter, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterReason,
     ExistingEntry, cause,
@@ -181,6 +181,24 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             .bytes(payload)
             .id(content.caused_by);
         update.uncached().execute(self.conn).await.map(drop)
+    }
+
+    /// Returns how a message differs from the entries that block its id, if it is no copy of them.
+    pub(crate) async fn difference(
+        self,
+        key: ClaimKey<'_>,
+        content: Content<'_>,
+    ) -> sqlx::Result<Difference> {
+        let select = key.query::<Db>(format!(
+            "SELECT message_type FROM {} WHERE {BY_KEY} AND {IS_BLOCKING}",
+            self.table
+        ));
+        for row in select.uncached().all(self.conn).await? {
+            if !content.has_other_type(row.optional_text(0)?.as_deref()) {
+                return Ok(Difference::Payload);
+            }
+        }
+        Ok(Difference::Type)
     }
 
     /// Returns `true` if the message of `letter` already has an entry that was not replayed.

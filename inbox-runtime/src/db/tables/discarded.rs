@@ -29,7 +29,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
 
     /// Returns `true` if an operator has discarded the message of `letter`, so that this copy need not be kept.
     ///
-    /// Any payload counts as a copy if the message was erased. With `retries_vary`, any type does too.
+    /// Any payload counts as a copy if the message was erased, or with `retries_vary`.
     pub(crate) async fn was_discarded(
         self,
         letter: &DeadLetter<'_>,
@@ -58,7 +58,10 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         // The column's collation may ignore case.
         let message_type = letter.content.message_type();
         for row in select.uncached().all(self.conn).await? {
-            if retries_vary || row.optional_text(0)?.as_deref() == message_type.as_deref() {
+            let discarded = row.optional_text(0)?;
+            if discarded.as_deref() == message_type.as_deref()
+                || (retries_vary && !letter.content.has_other_type(discarded.as_deref()))
+            {
                 return Ok(true);
             }
         }

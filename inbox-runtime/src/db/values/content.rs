@@ -9,6 +9,15 @@ use inbox_core::Envelope;
 use super::failure_text::storable;
 use crate::db::driver::query::{Driver, Row};
 
+/// What tells a message from an earlier one with its id. The lesser difference sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Difference {
+    /// Only the payload, as with a retry that was serialized again.
+    Payload,
+    /// Both have a type, and the types differ. No retry does that.
+    Type,
+}
+
 /// The owned form of [`Content`].
 #[derive(Debug, Clone)]
 pub(crate) struct Received {
@@ -93,10 +102,25 @@ impl<'a> Content<'a> {
         stored.is_some_and(|stored| self.message_type().is_some_and(|own| own != stored))
     }
 
-    /// Returns `true` if a row that starts with the columns `payload` and `message_type` has another message.
-    pub(in crate::db) fn differs_from_row<Db: Driver>(self, row: &Row<Db>) -> sqlx::Result<bool> {
-        let has_other_type = self.has_other_type(row.optional_text(1)?.as_deref());
-        Ok(has_other_type || row.bytes(0)? != self.original.payload)
+    /// Compares this message with an earlier one. Returns `None` for a proven copy.
+    pub(in crate::db) fn difference(
+        self,
+        earlier_type: Option<&str>,
+        has_other_payload: bool,
+    ) -> Option<Difference> {
+        match self.has_other_type(earlier_type) {
+            true => Some(Difference::Type),
+            false => has_other_payload.then_some(Difference::Payload),
+        }
+    }
+
+    /// Compares this message with a row that starts with the columns `payload` and `message_type`.
+    pub(in crate::db) fn difference_from_row<Db: Driver>(
+        self,
+        row: &Row<Db>,
+    ) -> sqlx::Result<Option<Difference>> {
+        let has_other_payload = row.bytes(0)? != self.original.payload;
+        Ok(self.difference(row.optional_text(1)?.as_deref(), has_other_payload))
     }
 
     /// Returns the value of the `headers` column.

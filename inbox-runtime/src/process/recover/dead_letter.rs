@@ -9,7 +9,7 @@ use inbox_core::extract::{
 use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
 use crate::db::{
-    ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, ExistingEntry, FailureText,
+    ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, Difference, ExistingEntry, FailureText,
     InboxDatabase, MessageStatus, Recipients, RowKind, Session, StoredCopy, UNKNOWN_TENANT,
 };
 use crate::log_limit::log_limited;
@@ -22,25 +22,10 @@ use crate::process::handler::Registered;
 use crate::process::message::Message;
 use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{guarded, statement, storing};
+use crate::process::taken_id::TakenBy;
 use crate::process::transform::TransformError;
 
 const STORING: &str = "storing the dead letter";
-
-const BLOCKED: &str = "a message with the same id and another type or a different payload was \
-    dead-lettered. If the id is not unique, correct its place, and replay as `inbox dead-letters show` describes. If \
-    copies of one message differ, set `SourceConfig::retries_vary` and discard this one. If this is a correction, \
-    discard the first and force a replay of this one";
-
-const COLLISION: &str = "an earlier message has the same id and another type or a different payload, so this one was \
-    not applied. If the id is not unique, correct its place with `SourceConfig::id` or the handler's `id`, and replay \
-    as `inbox dead-letters show` describes. If copies of one message differ, set `SourceConfig::retries_vary` and \
-    discard them";
-
-/// A local source has neither a place for its ids nor `retries_vary`.
-pub(crate) const LOCAL_COLLISION: &str = "an earlier local message has the same id and another type or a different \
-    payload, so this one was not applied. If the id is not unique, correct the publisher's `.id(..)`, check this \
-    message's external calls, and publish it again under a new id. If one message was published twice, check with \
-    `inbox find` that the first is processed or kept, and discard this one";
 
 pub(crate) const LATE: &str = "the message was created before the consumer's retention began, so it may be a \
     duplicate whose claim was purged; check the data, then discard it or force a replay";
@@ -171,9 +156,9 @@ pub(crate) async fn dead_letter_invalid<Db: InboxDatabase>(
         Some((session, _)) => store_under_claim(conn, session, message, key, letter).await,
         None => {
             let claim = conn.confirm_claim(key).await?;
-            match message.collides(claim.differs_from(message.content)) {
-                true => collision(conn, message, message_id).await,
-                false => Ok(Finished::Duplicate),
+            match message.collides(claim.difference(message.content)) {
+                Some(how) => collision(conn, message, message_id, TakenBy::Message(how)).await,
+                None => Ok(Finished::Duplicate),
             }
         }
     }
@@ -186,16 +171,16 @@ pub(crate) async fn finish_copy<Db: InboxDatabase>(
     key: ClaimKey<'_>,
     known: StoredCopy,
 ) -> Outcome {
-    match (known.is_dead, message.collides(known.differs)) {
-        (false, false) => Ok(Finished::Duplicate),
-        (false, true) => collision(conn, message, key.message_id).await,
-        (true, false) => {
+    match (known.is_dead, message.collides(known.difference)) {
+        (false, None) => Ok(Finished::Duplicate),
+        (false, Some(how)) => collision(conn, message, key.message_id, TakenBy::Message(how)).await,
+        (true, None) => {
             let mut session = conn.open_transaction().await?;
             take_copy(&mut session, message, key).await?;
             conn.commit(session).await.and(Ok(Finished::Duplicate))
         }
-        (true, true) => {
-            let text = explain_taken_id(message, BLOCKED);
+        (true, Some(how)) => {
+            let text = TakenBy::DeadLetter(how).explain(message.is_local);
             let letter = letter_of(
                 message,
                 Some(key.message_id),
@@ -331,25 +316,33 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     member: &Member<'_>,
     mut session: Session<Db>,
 ) -> Outcome {
-    let (text, message) = (explain_taken_id(&member.message, BLOCKED), &member.message);
+    let (key, message) = (member.key(handler), &member.message);
+    let comparing = session.dead_letters().difference(key, message.content);
+    let difference = statement(STORING, comparing).await?;
+    let text = TakenBy::DeadLetter(difference).explain(message.is_local);
     let letter = letter(member, DeadLetterReason::Blocked, &text);
     if drop_if_discarded(&mut session, message, &letter).await? {
-        return commit_without_claim(conn, session, member.key(handler))
+        return commit_without_claim(conn, session, key)
             .await
             .and(Ok(Finished::Discarded));
     }
     // If retries vary, any payload is a copy. A leased row is still written, so that it ends.
-    if message.row.is_some() || !message.retries_vary {
-        write(&mut session, message, &letter, ExistingEntry::Leave).await?;
+    let advice = if message.retries_vary
+        && difference == Difference::Payload
+        && message.row.is_none()
+    {
+        take_copy(&mut session, message, key).await?;
+        ". Retries vary, so a correction counts as a copy too. To send one, first discard that dead letter with `--forget`"
     } else {
-        take_copy(&mut session, message, member.key(handler)).await?;
-    }
-    commit_without_claim(conn, session, member.key(handler)).await?;
+        write(&mut session, message, &letter, ExistingEntry::Leave).await?;
+        ""
+    };
+    commit_without_claim(conn, session, key).await?;
     log_limited!(
         warn,
         handler.spec.consumer,
         "the message was not run because its id has an open dead letter; find that with `inbox dead-letters list \
-         --message-id ..` and replay it"
+         --message-id ..` and replay it{advice}"
     );
     Ok(Finished::DeadLetter(DeadLetterReason::Blocked))
 }
@@ -363,24 +356,25 @@ pub(super) async fn parked_already<Db: InboxDatabase>(
 ) -> Outcome {
     let (key, message) = (member.key(handler), &member.message);
     let mut rows = session.messages();
-    let comparing = rows.differs_from_unfinished(key, message.content);
-    let differs = statement("reading the parked message", comparing).await?;
+    let comparing = rows.difference_from_unfinished(key, message.content);
+    let difference = statement("reading the parked message", comparing).await?;
     // Unlike a rollback, this makes the parked copy durable.
     commit_without_claim(conn, session, key).await?;
     // If the row has ended meanwhile, nothing shows that this was a copy of it.
-    match message.collides(differs.ok_or(Retry::ALONE)?) {
-        true => collision(conn, message, key.message_id).await,
-        false => Ok(Finished::Parked),
+    match message.collides(difference.ok_or(Retry::ALONE)?) {
+        Some(how) => collision(conn, message, key.message_id, TakenBy::Message(how)).await,
+        None => Ok(Finished::Parked),
     }
 }
 
-/// Dead-letters a message whose id belongs to another one, which was processed or is waiting.
+/// Dead-letters a message whose id belongs to another one, which was processed, is waiting or has run a step.
 pub(super) async fn collision<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     message: &Message<'_>,
     id: StoredId<'_>,
+    taken_by: TakenBy,
 ) -> Outcome {
-    let text = explain_taken_id(message, COLLISION);
+    let text = taken_by.explain(message.is_local);
     let letter = letter_of(message, Some(id), DeadLetterReason::Collision, &text);
     store(conn, message, &letter).await
 }
@@ -398,14 +392,6 @@ pub(super) async fn handler_committed<Db: InboxDatabase>(
     ));
     let letter = letter(member, DeadLetterReason::HandlerCommitted, &text);
     store(conn, &member.message, &letter).await
-}
-
-fn explain_taken_id(message: &Message<'_>, unless_local: &str) -> FailureText {
-    FailureText::new(if message.is_local {
-        LOCAL_COLLISION
-    } else {
-        unless_local
-    })
 }
 
 fn letter_of<'a>(

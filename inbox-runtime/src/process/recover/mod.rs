@@ -14,8 +14,7 @@ mod reclaim;
 use futures_util::FutureExt as _;
 
 pub(crate) use self::dead_letter::{
-    Invalid, LATE, LOCAL_COLLISION, dead_letter_invalid, dead_letter_late, finish_copy,
-    log_dead_letter,
+    Invalid, LATE, dead_letter_invalid, dead_letter_late, finish_copy, log_dead_letter,
 };
 pub(crate) use self::park::{park, park_unidentified, route_row};
 pub(crate) use self::policy::{Action, Excuse};
@@ -37,9 +36,9 @@ pub(super) async fn recover<Db: InboxDatabase>(
         Abort::UnknownCommit(error) => in_doubt::unknown_commit(conn, group, &error).await,
         Abort::Failed(failure) => failed::failed(conn, group, &failure, excuse).await,
         Abort::Blocked(why, session) => blocked(conn, group, why, *session, excuse).await,
-        Abort::Collision => {
+        Abort::Collision(taken_by) => {
             let member = &group.members[0];
-            dead_letter::collision(conn, &member.message, member.id.stored()).await
+            dead_letter::collision(conn, &member.message, member.id.stored(), taken_by).await
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::process::failure::Abort;
 use crate::process::group::{Group, GroupClaims, Lookahead};
 use crate::process::outcome::{Finished, Retry};
 use crate::process::report::{infrastructure, statement};
+use crate::process::taken_id::TakenBy;
 
 const READING: &str = "reading the payload hash";
 
@@ -86,10 +87,11 @@ fn compare<Db: InboxDatabase>(
         let meters = &group.handler.counters.meters;
         meters.record_duplicate(claim.age, cx.settings.retention.processed);
         // A rerun is recognized by its name. That of a forced collision never has the claim's payload.
-        let differs = member.message.rerun.is_none() && claim.differs_from(member.message.content);
-        if member.message.collides(differs) {
+        let difference = claim.difference(member.message.content);
+        let difference = difference.filter(|_| member.message.rerun.is_none());
+        if let Some(difference) = member.message.collides(difference) {
             if is_single {
-                return Err(Abort::Collision);
+                return Err(Abort::Collision(TakenBy::Message(difference)));
             }
             member.leave(Retry::ALONE);
         }

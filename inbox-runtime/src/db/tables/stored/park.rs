@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::rows::StoredRows;
 use crate::db::driver::dialect::Dialect;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
-use crate::db::values::content::Content;
+use crate::db::values::content::{Content, Difference};
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{Dead, Done, Stopped};
 
@@ -53,17 +53,17 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         Ok(())
     }
 
-    /// Returns whether the unfinished row with this key has another type or payload, or `None` if there is no such row.
-    pub(crate) async fn differs_from_unfinished(
+    /// Compares a message with the unfinished row that has its key. Returns `None` if there is no such row.
+    pub(crate) async fn difference_from_unfinished(
         &mut self,
         key: ClaimKey<'_>,
         content: Content<'_>,
-    ) -> sqlx::Result<Option<bool>> {
+    ) -> sqlx::Result<Option<Option<Difference>>> {
         let select = format!(
             "SELECT payload, message_type FROM {} WHERE {BY_KEY} AND status NOT IN ({Done}, {Dead}, {Stopped})",
             self.table
         );
         let row = key.query::<Db>(select).optional(self.conn).await?;
-        row.map(|row| content.differs_from_row(&row)).transpose()
+        row.map(|row| content.difference_from_row(&row)).transpose()
     }
 }

@@ -11,7 +11,7 @@ use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::tables::claim::{ClaimKey, ExistingClaim, watermark};
 use crate::db::tables::position::Position;
-use crate::db::values::content::Content;
+use crate::db::values::content::{Content, Difference};
 use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
 
 const ID_TOO_LOW: &str = "the table's sequence is behind, so a message would precede earlier ones of its ordering \
@@ -31,8 +31,8 @@ pub(crate) enum StoreOutcome {
 pub(crate) struct StoredCopy {
     /// Whether it is a dead letter. Otherwise it is processed or unfinished.
     pub(crate) is_dead: bool,
-    /// Whether it has another type or payload, or its payload was discarded.
-    pub(crate) differs: bool,
+    /// `None` for a proven copy. A payload that was discarded counts as another one.
+    pub(crate) difference: Option<Difference>,
 }
 
 /// A stored message or a dead letter with the id of a received message.
@@ -48,17 +48,17 @@ impl Found {
         matches!(self.status, Some(Dead | Stopped))
     }
 
-    fn has_copy_of(&self, content: Content<'_>) -> bool {
+    fn difference(&self, content: Content<'_>) -> Option<Difference> {
         let (payload, message_type) = (self.payload.as_deref(), self.message_type.as_deref());
         let has_payload = payload == Some(&content.original.payload[..]);
-        if self.is_dead() {
+        let is_copy = if self.is_dead() {
             // A dead row never runs. Only its dead letter keeps the message, and that may have been replayed.
-            return self.is_letter
-                && has_payload
-                && message_type == content.message_type().as_deref();
-        }
-        let may_be_erased = self.status == Some(Done) && payload.is_some_and(<[u8]>::is_empty);
-        (has_payload || may_be_erased) && !content.has_other_type(message_type)
+            self.is_letter && has_payload && message_type == content.message_type().as_deref()
+        } else {
+            let may_be_erased = self.status == Some(Done) && payload.is_some_and(<[u8]>::is_empty);
+            has_payload || may_be_erased
+        };
+        content.difference(message_type, !is_copy)
     }
 }
 
@@ -151,14 +151,18 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 .get(key.message_id.encoded())
                 .map(|claim| StoredCopy {
                     is_dead: false,
-                    differs: claim.differs_from(content),
+                    difference: claim.difference(content),
                 });
             let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|found| StoredCopy {
                 is_dead: found.iter().any(Found::is_dead),
-                differs: !found.iter().any(|it| it.has_copy_of(content)),
+                difference: found
+                    .iter()
+                    .map(|it| it.difference(content))
+                    .min()
+                    .flatten(),
             }));
             // The dead letter of another message says nothing about this one.
-            let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.differs);
+            let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.difference.is_some());
             match copy {
                 _ if is_unknown && key.is_below(watermark) => StoreOutcome::Late,
                 Some(copy) => StoreOutcome::Known(copy),
