@@ -64,7 +64,7 @@ pub struct Capabilities {
     /// is too large for the database cannot be parked or dead-lettered.
     pub max_payload: Option<u64>,
     /// Whether copies of one message can have different payloads, for example because they count the retries. This is
-    /// the default for `SourceConfig::retries_vary`.
+    /// the default for `SourceConfig::retries_vary`, for handlers that read the source's own id.
     pub retries_vary: bool,
 }
 

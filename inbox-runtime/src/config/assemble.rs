@@ -218,7 +218,10 @@ fn route<Db: InboxDatabase>(
     if recipients.is_empty() {
         recipients.extend(specs());
     }
-    let broker = source.broker.as_ref();
+    let (broker, ids) = (
+        source.broker.as_ref(),
+        specs().map(|spec| spec.id).chain([None]),
+    );
     Route {
         source: name.to_owned(),
         is_local: source.is_local,
@@ -238,7 +241,7 @@ fn route<Db: InboxDatabase>(
             config.ignored.clone()
         }),
         ignores_unknown_types: source.ignores_unknown_types,
-        retries_vary: source.has_varying_retries(),
+        varying_ids: ids.filter(|id| source.forgives_payloads(*id)).collect(),
         unrouted: Arc::new(Counters::new(alerts.about(Subject::source(name)))),
         released_at: watch::Sender::default(),
         is_closed: false.into(),

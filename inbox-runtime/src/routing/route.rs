@@ -49,7 +49,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) ignored: Arc<BTreeSet<String>>,
     /// Whether a new delivery of any other type is acknowledged without a handler too.
     pub(crate) ignores_unknown_types: bool,
-    pub(crate) retries_vary: bool,
+    /// The `id` options of the handlers for which retries vary. `None` stands for the places of the source.
+    pub(crate) varying_ids: Vec<Option<&'static Place>>,
     /// The counters for messages that no handler takes.
     pub(crate) unrouted: Arc<Counters>,
     /// When an operator last asked to end a transform's hold on the source.
@@ -81,7 +82,7 @@ impl<Db: InboxDatabase> Route<Db> {
             recipients: self.recipients.clone(),
             ignored: Arc::clone(&self.ignored),
             ignores_unknown_types: self.ignores_unknown_types,
-            retries_vary: self.retries_vary,
+            varying_ids: self.varying_ids.clone(),
             unrouted: Arc::clone(&self.unrouted),
             released_at: self.released_at.clone(),
             is_closed: false.into(),
@@ -149,7 +150,9 @@ impl<Db: InboxDatabase> Route<Db> {
         let counters = handler.map_or(&self.unrouted, |handler| &handler.counters);
         Message {
             is_local: self.is_local,
-            retries_vary: self.retries_vary,
+            retries_vary: self
+                .varying_ids
+                .contains(&handler.and_then(|it| it.spec.id)),
             system: self.system,
             spec: handler.map(|handler| &handler.spec),
             ..Message::new(content, &self.source, counters, history)

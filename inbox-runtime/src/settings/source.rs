@@ -49,12 +49,16 @@ pub struct SourceConfig {
     pub(crate) ignores_unknown_types: bool,
     /// Overrides the adapter's default.
     pub(crate) retries_vary: Option<bool>,
+    /// The names of the places that hold the adapter's own id. The test kit replaces the adapter, and keeps these.
+    own_id_places: Vec<String>,
 }
 
 impl SourceConfig {
     /// Creates a configuration that receives from `source`, and keeps its defaults.
     pub fn new(source: impl Source) -> Self {
+        let places = source.id_places().into_iter().map(|it| it.to_string());
         Self {
+            own_id_places: places.chain(source.id_origin()).collect(),
             broker: Some(Arc::new(source)),
             ..Self::without_broker()
         }
@@ -87,6 +91,7 @@ impl SourceConfig {
             wants_whole_history: false,
             ignores_unknown_types: false,
             retries_vary: None,
+            own_id_places: Vec::new(),
         }
     }
 
@@ -175,14 +180,16 @@ impl SourceConfig {
         self
     }
 
-    /// Declares whether copies of one message can differ, for example because the producer serializes each retry anew.
+    /// Declares whether copies of one message can have different payloads, for example because of a new timestamp.
     ///
-    /// By default, a message with a known id and another type or payload is dead-lettered as
+    /// By default, a message with a known id and another payload is dead-lettered as
     /// [a collision](crate::guide::sources#two-messages-with-the-same-id). With this option, it is dropped as a
-    /// duplicate, and only [counted](crate::monitor::Counts::collisions). **If the id is not unique, those messages
-    /// are lost.**
+    /// duplicate, and only [counted](crate::monitor::Counts::collisions). **Set it only if you are sure of the id,
+    /// because another message of that type with that id is then dropped.** So is a correction of a dead letter, unless
+    /// you [forget](crate::guide::failures#copies-of-a-failed-message) that first. Another type is still a collision.
     ///
-    /// Defaults to `false`, except for a Stripe webhook. `build()` rejects this for a local source.
+    /// Defaults to `false`, except for a handler that reads a Stripe webhook's own id, without a transform. `build()`
+    /// rejects this for a local source.
     ///
     /// # Examples
     ///
@@ -420,6 +427,17 @@ impl SourceConfig {
     pub(crate) fn has_broker_ids(&self) -> bool {
         let broker = self.broker.as_ref();
         broker.is_none_or(|broker| broker.capabilities().has_broker_ids)
+    }
+
+    /// Returns `true` if another payload is a copy for a handler with this `id` option.
+    ///
+    /// An adapter vouches only for its own id. A transform could put anything in that place.
+    pub(crate) fn forgives_payloads(&self, id: Option<&Place>) -> bool {
+        let named = id.map(std::slice::from_ref).or(self.id.as_deref());
+        let is_own = |place: &Place| self.own_id_places.contains(&place.to_string());
+        let has_own_id =
+            !self.format.has_transform() && named.unwrap_or_default().iter().all(is_own);
+        self.has_varying_retries() && (has_own_id || self.retries_vary.is_some())
     }
 
     pub(crate) fn has_varying_retries(&self) -> bool {

@@ -68,7 +68,7 @@ pub trait Scheme: Send + Sync + 'static {
     }
 
     /// Returns the default for [`SourceConfig::retries_vary`](crate::SourceConfig::retries_vary), which is `false`
-    /// unless you override it.
+    /// unless you override it. It holds only for handlers that read the scheme's own id.
     fn retries_vary(&self) -> bool {
         false
     }

@@ -13,12 +13,13 @@ use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
 };
-use inbox_runtime::admin::{Admin, Operator};
+use inbox_runtime::admin::{Admin, Filter, Operator};
 use inbox_runtime::brokers::webhooks::{GitHub, Scheme, SignatureError, Slack, Stripe, Webhook};
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::monitor::Monitor;
+use inbox_runtime::testing::TestInbox;
 use inbox_runtime::{
-    HandlerError, Inbox, MessageId, Place, SourceConfig, State, Steps, Tx, inbox_handler,
+    Envelope, HandlerError, Inbox, MessageId, Place, SourceConfig, State, Steps, Tx, inbox_handler,
 };
 use sha2::Sha256;
 use sqlx::Postgres;
@@ -270,6 +271,101 @@ async fn a_retry_that_varies_is_counted_without_an_error_or_a_dead_letter() {
         .await;
     }
     assert_eq!(site.sandbox.dead_letters().await, ["undecodable"; 2]);
+}
+
+#[inbox_handler(consumer = "by_account", on = "refund", id = "payload:/account")]
+async fn by_account(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    inline(order, tx, id).await
+}
+
+#[inbox_handler(consumer = "by_event", on = "refund", id = "payload:/id")]
+async fn by_event(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    inline(order, tx, id).await
+}
+
+#[inbox_handler(consumer = "by_source", on = "refund")]
+async fn by_source(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    inline(order, tx, id).await
+}
+
+#[tokio::test]
+async fn stripes_retries_vary_by_default_only_for_a_handler_that_reads_its_own_id() {
+    type Configure = fn(SourceConfig) -> SourceConfig;
+    let cases: [(Configure, &[&str]); 5] = [
+        (|it| it, &["by_account"]),
+        (|it| it.id("property"), &["by_account"]),
+        (
+            |it| it.id("(payload:/account|payload:/type)"),
+            &["by_account", "by_source"],
+        ),
+        (|it| it.id("payload:/account").retries_vary(true), &[]),
+        (
+            |it| it.id("property").transform(async |it| Ok(it)),
+            &["by_account", "by_event", "by_source"],
+        ),
+    ];
+    for (configure, expected) in cases {
+        let sandbox = Postgres::fresh(4).await;
+        let source = configure(SourceConfig::new(Webhook::new(
+            "/hook",
+            Stripe::new(SECRET),
+        )));
+        let inbox = TestInbox::start(&sandbox.pool, |builder| {
+            builder
+                .source(
+                    "hook",
+                    source.clone().redelivery_window(Duration::from_hours(1)),
+                )
+                .register(by_account::handler())
+                .register(by_event::handler())
+                .register(by_source::handler())
+        })
+        .await;
+        for pending in [2, 1] {
+            let body = order_with(&format!(
+                r#""id": "evt_1", "type": "refund", "pending_webhooks": {pending}"#
+            ));
+            inbox
+                .deliver_all([Envelope::new(body).id("evt_1").message_type("refund")])
+                .await;
+        }
+        let admin = Admin::open(sandbox.pool.clone(), &inbox.tables()).await;
+        let letters = admin.unwrap().dead_letters().list(&Filter::new()).await;
+        let mut kept = Vec::from_iter(
+            letters
+                .unwrap()
+                .entries
+                .into_iter()
+                .flat_map(|it| it.consumer),
+        );
+        kept.sort();
+        assert_eq!(kept, expected);
+        assert_eq!(sandbox.balance("acc-1").await, 300);
+    }
+}
+
+#[tokio::test]
+async fn a_scheme_whose_retries_vary_is_never_identified_by_its_payload() {
+    let source = SourceConfig::new(Webhook::new("/hook", Stripe::new(SECRET))).id("payload_hash");
+    let builder = Postgres::fresh(2).await.builder().source("hook", source);
+    let error = builder
+        .register(inline::handler())
+        .build()
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("retries vary"), "{error}");
 }
 
 #[tokio::test]
