@@ -88,6 +88,8 @@ pub(super) enum Cell {
     /// An id that can be passed to an action.
     Id(i64),
     Text(String),
+    /// Text that is never truncated, because it may end with a remedy.
+    Whole(String),
     /// The name of a state, and whether the state is healthy.
     State(&'static str, bool),
     Number(u64),
@@ -124,7 +126,7 @@ impl Cell {
         match self {
             Self::Empty => "-".to_owned(),
             Self::Id(id) => id.to_string(),
-            Self::Text(text) | Self::Figure(text) => format::line(text),
+            Self::Text(text) | Self::Whole(text) | Self::Figure(text) => format::line(text),
             Self::State(word, _) => (*word).to_owned(),
             Self::Count(count @ inbox_runtime::admin::OutboxSize::MAX_COUNT..) => {
                 format!("{}+", format::number(*count))
@@ -143,7 +145,9 @@ impl Cell {
     /// Returns the text, truncated for a list.
     pub(super) fn truncated(&self) -> String {
         let mut shown = self.to_text();
-        if let Some((end, _)) = shown.char_indices().nth(MAX_TEXT_CHARS) {
+        if !matches!(self, Self::Whole(_))
+            && let Some((end, _)) = shown.char_indices().nth(MAX_TEXT_CHARS)
+        {
             shown.replace_range(end.., "…");
         }
         shown

@@ -437,7 +437,7 @@ pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
             ("last failed", Time(cause.last_failed_at)),
             ("consumer", cause.consumer.as_ref().into()),
             ("reason", Cell::text(cause.reason.as_str())),
-            ("failure", Cell::text(&cause.pattern)),
+            ("failure", Cell::Whole(cause.pattern.clone())),
         ]
     });
     Table::new("Dead letters by cause", "No dead letters.", rows)

@@ -111,7 +111,7 @@ fn table_in_form(
                                         (Cell::Text(name), _) if *column == "consumer" && name != consumer_name("") => {
                                             a href=(Params::view("consumer").with("name", name).link()) { (value.truncated()) }
                                         }
-                                        (Cell::Text(_), _) if has_code(column) => (with_code(&value.truncated())),
+                                        (Cell::Text(_) | Cell::Whole(_), _) if has_code(column) => (with_code(&value.truncated())),
                                         _ => (cell(value, &value.truncated())),
                                     }
                                 }
