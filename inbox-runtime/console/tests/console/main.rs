@@ -6,6 +6,7 @@ mod access;
 mod alerts;
 mod browser;
 mod cli;
+mod collisions;
 mod consumer;
 mod dashboard;
 mod find;

@@ -1,18 +1,17 @@
 //! Only a proven copy is dropped. Another message with a known id is never applied, and becomes a dead letter.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::dispatch::{InBatches, Shared};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, all_acked, bill, from_orders,
     on_each_database_tiered, order,
 };
 use inbox_runtime::__internal::Handler;
-use inbox_runtime::adapter::Disposition;
-use inbox_runtime::admin::{AdminError, Filter, ReplayOutcome};
+use inbox_runtime::adapter::{Capabilities, Disposition};
+use inbox_runtime::admin::{AdminError, DeadLetterReason, Filter, ReplayOutcome};
 use inbox_runtime::brokers::memory::MemoryBroker;
-use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, InboxDatabase, MessageId, SourceConfig, State, Tx,
     inbox_handler,
@@ -103,7 +102,8 @@ on_each_database_tiered!(
                 ("collision", Some("billing"))
             );
             assert!(
-                entry.failure.contains("different payload"),
+                entry.failure.contains("different payload")
+                    && entry.failure.contains("only if you are sure of the id"),
                 "{}",
                 entry.failure
             );
@@ -356,69 +356,109 @@ on_each_database_tiered!(
         }
     }
 
+    #[inbox_handler(consumer = "billing")]
+    async fn parking(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        if order.amount == 0 {
+            return Err(HandlerError::retry_after(
+                Duration::from_hours(1),
+                "not yet",
+            ));
+        }
+        inline(order, tx, id).await
+    }
+
     #[tokio::test(flavor = "multi_thread")]
-    async fn process_keeps_a_collision_unless_its_source_varies() {
-        for (retries_vary, expected) in [(false, &["collision"][..]), (true, &[])] {
+    async fn varying_retries_forgive_no_other_type_whatever_became_of_the_first_message() {
+        // The first message is processed, parked, dead-lettered or discarded.
+        for (is_stored, amount) in [
+            (false, 1),
+            (true, 1),
+            (false, 0),
+            (false, -1),
+            (true, -1),
+            (false, -2),
+            (true, -2),
+        ] {
+            let sandbox = Db::fresh(10).await;
+            let source = SourceConfig::new(
+                sandbox
+                    .broker
+                    .queue("orders")
+                    .with_capabilities(Capabilities::new()),
+            );
+            let builder = sandbox
+                .builder()
+                .source("orders", source.retries_vary(true))
+                .fast_polls();
+            let running = match is_stored {
+                true => builder.register(stored::handler()).start().await,
+                false => builder.register(parking::handler()).start().await,
+            };
+            let deliver = async |message_type: Option<&str>, sent_at: u8| {
+                let body =
+                    format!(r#"{{"account":"acc-1","amount":{amount},"sent_at":{sent_at}}}"#);
+                let message = message_type
+                    .into_iter()
+                    .fold(Envelope::new(body).id("7"), Envelope::message_type);
+                sandbox.broker.publish_redelivered("orders", message);
+                sandbox.until_acked().await;
+                let unfinished = "inbox_messages WHERE status NOT IN ('done', 'dead')";
+                sandbox.until_count((amount == 0).into(), unfinished).await;
+            };
+            deliver(Some("Received"), 1).await;
+            let letters = sandbox.admin().await.dead_letters();
+            if amount == -2 {
+                letters
+                    .discard_all(&Filter::new().all_consumers(), drop)
+                    .await
+                    .unwrap();
+            }
+            for (message_type, sent_at) in [(Some("Received"), 2), (None, 3), (Some("Placed"), 4)] {
+                deliver(message_type, sent_at).await;
+            }
+            running.stop().await;
+
+            let expected: &[_] = match amount {
+                0.. => &["collision Placed"],
+                -1 => &["blocked Placed", "rejected Received"],
+                _ => &["blocked Placed"],
+            };
+            assert_eq!(
+                open_letters(&sandbox).await,
+                expected,
+                "{is_stored} {amount}"
+            );
+            let advice = &letters.list(&Filter::new()).await.unwrap().entries[0].failure;
+            assert!(
+                advice.contains("another type") && !advice.contains("retries_vary"),
+                "{advice}"
+            );
+            assert_eq!(sandbox.ledger_total().await, amount.max(0));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn process_keeps_a_collision_unless_only_the_payload_of_a_varying_source_differs() {
+        let refund = || order("m-1").message_type("OrderRefunded");
+        for (retries_vary, second, expected) in [
+            (false, other("m-1", 7), &["collision"][..]),
+            (true, other("m-1", 7), &[]),
+            (true, refund(), &["collision"]),
+        ] {
             let sandbox = Db::fresh(10).await;
             let source = SourceConfig::without_broker().retries_vary(retries_vary);
             let builder = sandbox.builder().source("orders", source);
             let inbox = builder.register(charge::handler()).build().await.unwrap();
-            for message in [order("m-1"), order("m-1").message_type("OrderRefunded")] {
+            for message in [order("m-1"), second] {
                 let _ = inbox.process(from_orders(message)).await.unwrap();
             }
             assert_eq!(sandbox.dead_letters().await, expected);
             assert_eq!(inbox.monitor().total().collisions, 1);
             sandbox.assert_stored_once("m-1").await;
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn one_replay_after_correcting_a_wrong_id_applies_each_order_once() {
-        const ORDERS: i64 = 200;
-        for is_stored in [false, true] {
-            let sandbox = Db::fresh(10).await;
-            let admin = sandbox.admin().await;
-            // The first order of the last account is rejected, so the others of that account are blocked.
-            let event = |number: i64| {
-                let (account, amount) = (number % 5, if number == ORDERS + 4 { -1 } else { 1 });
-                Envelope::new(format!(
-                    r#"{{"event":"e-{number}","account":"acc-{account}","amount":{amount}}}"#
-                ))
-            };
-            let running = reading(&sandbox, "payload:/account", is_stored)
-                .start()
-                .await;
-            sandbox.publish(event(ORDERS + 4));
-            until_idle(&sandbox).await;
-            (0..2 * ORDERS).for_each(|number| sandbox.publish(event(number % ORDERS)));
-            until_idle(&sandbox).await;
-            let first = sandbox.ledger_total().await;
-            assert_eq!(
-                (first, sandbox.count("inbox_dead_letters").await),
-                (4, ORDERS - 4 + 1)
-            );
-            until_listed(&sandbox, 1, AlertKind::DeadLetters).await;
-            running.stop().await;
-
-            let corrected = || reading(&sandbox, "payload:/event", is_stored);
-            accept_ids(&admin, &corrected().build().await.unwrap_err()).await;
-            let running = corrected().start().await;
-            let (letters, billing) = (admin.dead_letters(), Filter::new().consumer("billing"));
-            let report = letters.replay_all(&billing, drop).await.unwrap();
-            assert_eq!(report.to_string(), "197 changed, 0 skipped, 0 failed");
-            until_idle(&sandbox).await;
-            assert_eq!(sandbox.ledger_total().await, ORDERS);
-
-            // Each replayed order has a claim under its own id.
-            let mut ledger = sandbox.ledger().await;
-            ledger.retain(|id| id.starts_with("e-"));
-            for id in &ledger {
-                sandbox.publish(event(id[2..].parse().unwrap()));
-            }
-            until_idle(&sandbox).await;
-            running.stop().await;
-            assert_eq!((ledger.len(), sandbox.ledger_total().await), (196, ORDERS));
-            assert_eq!(open_letters(&sandbox).await, ["rejected"]);
         }
     }
 
@@ -436,14 +476,9 @@ on_each_database_tiered!(
 
             let (letters, billing) = (admin.dead_letters(), Filter::new().consumer("billing"));
             let id = letters.list(&billing).await.unwrap().entries[0].id;
-            assert_eq!(
-                letters
-                    .force_replay_all(&billing, drop)
-                    .await
-                    .unwrap()
-                    .changed,
-                1
-            );
+            let collisions = billing.clone().reason(DeadLetterReason::Collision);
+            let report = letters.force_replay_all(&collisions, drop).await.unwrap();
+            assert_eq!(report.changed, 1);
             assert_eq!(
                 letters.force_replay(id).await.unwrap(),
                 ReplayOutcome::AlreadyQueued
@@ -465,10 +500,13 @@ on_each_database_tiered!(
                 .run("UPDATE inbox_dead_letters SET reason = 'handler_committed'")
                 .await;
             let report = letters.force_replay_all(&billing, drop).await.unwrap();
-            let [(_, error @ AdminError::NeedsOwnReplay { .. })] = &report.errors[..] else {
+            let [(_, error @ AdminError::NeedsForce { .. })] = &report.errors[..] else {
                 panic!("{report:?}");
             };
-            assert!(!error.to_string().contains("--force"), "{error}");
+            assert!(
+                error.to_string().contains(&format!("replay {id} --force")),
+                "{error}"
+            );
         }
     }
 
@@ -512,7 +550,10 @@ on_each_database_tiered!(
         accept_ids(&admin, &corrected().build().await.unwrap_err()).await;
         let (letters, billing) = (admin.dead_letters(), Filter::new().consumer("billing"));
         let id = letters.list(&billing).await.unwrap().entries[0].id;
-        let report = letters.replay_all(&billing, drop).await;
+        let report = letters.force_replay_all(&billing, drop).await.unwrap();
+        assert_eq!(report.to_string(), "0 changed, 0 skipped, 1 failed");
+        let canceled = billing.reason(DeadLetterReason::Canceled);
+        let report = letters.force_replay_all(&canceled, drop).await;
         assert_eq!(
             report.unwrap().to_string(),
             "1 changed, 0 skipped, 0 failed"

@@ -34,6 +34,8 @@ mod porting;
 mod producers;
 mod recipes;
 #[cfg(feature = "servers")]
+mod repairs;
+#[cfg(feature = "servers")]
 mod shared_transactions;
 #[cfg(feature = "servers")]
 mod tenant_recipes;

@@ -1,4 +1,5 @@
 //! Generates deploys of the consumers of local messages. No order of them may run a message twice, or out of order.
+//! That includes a rename that crashes just after a commit, and is rolled back.
 //!
 //! Unlike the main model, this one lets its steps overlap, because a rolling deploy is a race.
 
@@ -14,8 +15,10 @@ use inbox_runtime::__internal::{CallError, Handler, HandlerFuture, HandlerSpec, 
 use inbox_runtime::admin::{Admin, Operator, Reassignment};
 use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, Inbox, InboxBuilder, Place, SourceConfig, Tx};
 
+use crate::process::{Process, Script};
 use crate::setting;
 
 const CONSUMERS: [&str; 3] = ["mail", "receipts", "refunds"];
@@ -96,7 +99,7 @@ impl<Db: TestDatabase> Fleet<Db> {
             // An earlier release is a rollback, or another instance.
             let release = releases[rng.usize(..releases.len())];
             let other = Release::any(&mut rng);
-            match rng.u8(..12) {
+            match rng.u8(..13) {
                 0 | 1 if fleet.running.len() < 3 => fleet.start(release).await,
                 2 if fleet.running.len() < 3 => {
                     releases.push(other);
@@ -113,6 +116,7 @@ impl<Db: TestDatabase> Fleet<Db> {
                 7 if rng.bool() && !fleet.running.is_empty() => {
                     fleet.move_to(fleet.running[0].0).await
                 }
+                8 if !fleet.running.is_empty() => fleet.crash_a_rename(other, &mut rng).await,
                 _ => fleet.publish(&mut rng).await,
             }
         }
@@ -227,6 +231,45 @@ impl<Db: TestDatabase> Fleet<Db> {
                 self.admin.messages().reassign(&change).await.unwrap();
             }
         }
+    }
+
+    /// Gives the waiting messages to `release`, kills that after its first commit, and gives the rest back.
+    async fn crash_a_rename(&mut self, release: Release, rng: &mut Rng) {
+        eprintln!("a crash of {release:?}");
+        let previous = self.running[0].0;
+        self.builder(release).build().await.unwrap();
+        for consumer in previous.consumers {
+            self.admin.pause(consumer).await.unwrap();
+        }
+        self.publish(rng).await;
+        self.sandbox.until_count(0, "inbox_outbox").await;
+        while !self.running.is_empty() {
+            self.stop(0).await;
+        }
+        for consumer in previous.consumers {
+            self.admin.resume(consumer).await.unwrap();
+        }
+        self.move_to(release).await;
+
+        let script = Arc::new(Mutex::new(Script::default()));
+        script.lock().unwrap().crash = Some((FailPoint::AfterCommit, None));
+        let process = Process::start(self.builder(release), Arc::clone(&script)).await;
+        eventually("the crash", || async {
+            let unfinished = self.sandbox.count("inbox_messages WHERE status <> 'done'");
+            unfinished.await == 0 || script.lock().unwrap().crash.is_none()
+        })
+        .await;
+        drop(process);
+        // This is what the reaper does once the leases have expired.
+        let reap = format!(
+            "UPDATE inbox_messages SET next_attempt_at = {} WHERE claimed_at IS NOT NULL; \
+             UPDATE inbox_messages SET status = 'pending', claimed_at = NULL, claimed_by = NULL, claim_token = NULL, \
+             lost_leases = lost_leases + 1 WHERE status = 'processing'",
+            Db::in_seconds(0),
+        );
+        self.sandbox.run(&reap).await;
+        self.move_to(previous).await;
+        self.start(previous).await;
     }
 
     /// Ends with one release, which gets all remaining messages.

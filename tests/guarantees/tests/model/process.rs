@@ -25,8 +25,8 @@ type Payload = (String, usize);
 pub(crate) struct Script {
     /// One for each message.
     pub(crate) behaviors: Vec<Behavior>,
-    /// The point at which the message with this id crashes the process, once.
-    pub(crate) crash: Option<(FailPoint, String)>,
+    /// The point at which the message with this id, or else any message, crashes the process once.
+    pub(crate) crash: Option<(FailPoint, Option<String>)>,
 }
 
 pub(crate) struct Process {
@@ -47,7 +47,7 @@ impl Process {
                 .lock()
                 .unwrap()
                 .crash
-                .take_if(|it| (it.0, &*it.1) == (point, id));
+                .take_if(|it| it.0 == point && it.1.as_ref().is_none_or(|it| it == id));
             if reached.is_some() {
                 crash.notify_one();
                 std::panic::resume_unwind(Box::new("a crash"));
