@@ -11,6 +11,7 @@ fn mass_transit(source: SourceConfig) -> SourceConfig {
     source
         .id("payload:/messageId")
         .message_type("payload:/messageType/0")
+        .retries_vary(true)
 }
 
 fn spring_amqp(source: SourceConfig) -> SourceConfig {
@@ -19,8 +20,9 @@ fn spring_amqp(source: SourceConfig) -> SourceConfig {
 
 fn event_bridge(source: SourceConfig) -> SourceConfig {
     source
-        .id("payload:/id")
+        .id("payload:/detail/event_id")
         .message_type("(payload:/source|payload:/detail-type)")
+        .retries_vary(true)
 }
 
 fn s3(source: SourceConfig) -> SourceConfig {
@@ -151,6 +153,15 @@ async fn balance_after(
     recipe: impl Fn(SourceConfig) -> SourceConfig + Send + Sync,
     messages: &[Envelope],
 ) -> i64 {
+    balance_after_retries(recipe, messages, messages).await
+}
+
+/// Like [`balance_after`], for a producer that builds its retries anew.
+async fn balance_after_retries(
+    recipe: impl Fn(SourceConfig) -> SourceConfig + Send + Sync,
+    messages: &[Envelope],
+    retries: &[Envelope],
+) -> i64 {
     let sandbox = Sqlite::fresh(4).await;
     let inbox = TestInbox::start(&sandbox.pool, |builder| {
         builder
@@ -164,14 +175,18 @@ async fn balance_after(
             .register(uploaded::handler())
     })
     .await;
-    for expected in [TestOutcome::Processed, TestOutcome::Duplicate] {
-        for outcome in inbox.deliver_all(messages.to_vec()).await {
+    for (sent, expected) in [
+        (messages, TestOutcome::Processed),
+        (retries, TestOutcome::Duplicate),
+    ] {
+        for outcome in inbox.deliver_all(sent.to_vec()).await {
             assert!(
                 outcome == expected || outcome == TestOutcome::Ignored,
                 "{outcome:?}"
             );
         }
     }
+    assert_eq!(sandbox.dead_letters().await, [""; 0]);
     sandbox.balance("acc-1").await
 }
 
@@ -181,17 +196,22 @@ fn body() -> Value {
 
 #[tokio::test]
 async fn a_mass_transit_envelope_takes_effect_once() {
-    let sent = json!({
-        "messageId": ID,
-        "correlationId": null,
-        "destinationAddress": "rabbitmq://localhost/Shop:OrderPlaced",
-        "messageType": ["urn:message:Shop:OrderPlaced", "urn:message:Shop:IOrderEvent"],
-        "message": body(),
-        "sentTime": "2026-03-01T10:00:00.1234567Z",
-        "headers": {},
+    let [sent, retry] = ["b7ad6b7169203331", "00f067aa0ba902b7"].map(|span| {
+        let sent = json!({
+            "messageId": ID,
+            "correlationId": null,
+            "destinationAddress": "rabbitmq://localhost/Shop:OrderPlaced",
+            "messageType": ["urn:message:Shop:OrderPlaced", "urn:message:Shop:IOrderEvent"],
+            "message": body(),
+            "sentTime": "2026-03-01T10:00:00.1234567Z",
+            "headers": { "MT-Activity-Id": format!("00-0af7651916cd43dd8448eb211c80319c-{span}-01") },
+        });
+        [Envelope::new(sent.to_string()).content_type("application/vnd.masstransit+json")]
     });
-    let sent = Envelope::new(sent.to_string()).content_type("application/vnd.masstransit+json");
-    assert_eq!(balance_after(mass_transit, &[sent]).await, 100);
+    assert_eq!(
+        balance_after_retries(mass_transit, &sent, &retry).await,
+        100
+    );
 }
 
 #[tokio::test]
@@ -206,19 +226,23 @@ async fn a_spring_amqp_message_takes_effect_once() {
 
 #[tokio::test]
 async fn an_event_bridge_event_takes_effect_once() {
-    let sent = json!({
-        "version": "0",
-        "id": ID,
-        "detail-type": "Order Placed",
-        "source": "com.shop",
-        "account": "123456789012",
-        "time": "2026-03-01T10:00:00Z",
-        "region": "eu-west-1",
-        "resources": [],
-        "detail": body(),
+    // Each `PutEvents` gets an id and a time from EventBridge.
+    let [sent, retry] = [1, 2].map(|put| {
+        let sent = json!({
+            "version": "0",
+            "id": format!("6a7e8feb-b491-4cf7-a9f1-bf370346771{put}"),
+            "detail-type": "Order Placed",
+            "source": "com.shop",
+            "account": "123456789012",
+            "time": format!("2026-03-01T10:00:0{put}Z"),
+            "region": "eu-west-1",
+            "resources": [],
+            "detail": { "event_id": ID, "account": "acc-1", "amount": 100 },
+        });
+        [Envelope::new(sent.to_string())]
     });
     assert_eq!(
-        balance_after(event_bridge, &[Envelope::new(sent.to_string())]).await,
+        balance_after_retries(event_bridge, &sent, &retry).await,
         100
     );
 }
