@@ -44,7 +44,7 @@ pub(crate) async fn show(pool: SqlitePool, file: &Path, screen: &Screen) -> Resu
     screen.line(&format!(
         "\nThe shop now takes ten orders per second, for an hour or until you press Ctrl-C. Watch it:\n\n  \
          in a browser:    http://{}/\n  \
-         in a terminal:   cargo install --path inbox-runtime/console --features cli\n                   \
+         in a terminal:   cargo install --path inbox-runtime/console --features cli --debug\n                   \
          export DATABASE_URL='sqlite:{}'\n                   \
          inbox status --watch",
         listener.local_addr()?,

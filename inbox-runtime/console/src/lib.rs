@@ -7,9 +7,11 @@
 //! # The command-line tool
 //!
 //! ```sh
-//! cargo install inbox-console --features cli
+//! cargo install inbox-console --features cli --debug
 //! DATABASE_URL=postgres://localhost/shop inbox status
 //! ```
+//!
+//! The tool mostly waits for the database, so `--debug` skips optimization, which would take most of the build's time.
 //!
 //! # The dashboard
 //!
