@@ -104,10 +104,10 @@ jobs:
           name: fuzz-input
           path: target/test-failure
 
-  # Leaves the archives as artifacts of the run. It publishes nothing.
+  # Leaves the archives as artifacts of the run. A manual run tries these builds before there is a tag.
   cli:
     name: CLI for ${{ matrix.target }}
-    if: github.ref_type == 'tag'
+    if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     strategy:
@@ -137,8 +137,10 @@ jobs:
       - name: Check the version, and create the archive and its checksum
         run: |
           cp "target/$TARGET/release/$PROGRAM" .
-          test "$("./$PROGRAM" --version)" = "inbox ${GITHUB_REF_NAME#v}"
-          archive=inbox-$GITHUB_REF_NAME-$TARGET.tar.gz
+          version=$("./$PROGRAM" --version)
+          version=v${version#inbox }
+          [ "$GITHUB_REF_TYPE" != tag ] || [ "$version" = "$GITHUB_REF_NAME" ]
+          archive=inbox-$version-$TARGET.tar.gz
           tar -czf "$archive" "$PROGRAM" LICENSE-APACHE LICENSE-MIT
           # macOS may lack sha256sum. Both programs write the format that `sha256sum --check` reads.
           (sha256sum "$archive" || shasum --algorithm 256 "$archive") >"$archive.sha256"
@@ -147,3 +149,28 @@ jobs:
           name: inbox-${{ matrix.target }}
           path: inbox-*.tar.gz*
           if-no-files-found: error
+
+  # This is the only job that may write to the repository, so it runs none of our code or our dependencies' code.
+  release:
+    name: attach the CLI to the release
+    if: github.ref_type == 'tag'
+    needs: cli
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          pattern: inbox-*
+          merge-multiple: true
+      - name: Create the release unless it exists, and attach the archives
+        run: |
+          if gh release view "$GITHUB_REF_NAME" >/dev/null; then
+            gh release upload "$GITHUB_REF_NAME" inbox-*.tar.gz* --clobber
+          else
+            gh release create "$GITHUB_REF_NAME" inbox-*.tar.gz* --verify-tag --notes "See CHANGELOG.md."
+          fi
