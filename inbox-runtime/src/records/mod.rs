@@ -1,5 +1,5 @@
 //! The settings that all processes must agree on, which each one records in the database when it starts: id rules,
-//! retention, standbys, local subscriptions, the outbox's broker and the namespace.
+//! retention, standbys, the outbox's broker and the namespace.
 
 mod consumers;
 mod id_rules;
