@@ -3,14 +3,19 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
-use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, bill, on_each_database, order};
+use inbox_guarantees::alerts::{AlertsExt as _, until_listed, until_raised};
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, TestDatabase, bill, eventually, on_each_database, order,
+};
 use inbox_runtime::admin::{Filter, Reassignment};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, MessageId, State, Steps, inbox_handler};
+use tokio::sync::Notify;
 
 /// The message of each call to the payment provider.
 type Charges = Arc<Mutex<Vec<String>>>;
+
+const LEASE: Duration = Duration::from_secs(1);
 
 fn not_yet() -> HandlerError {
     HandlerError::retry_after(Duration::from_hours(1), "not yet")
@@ -100,5 +105,49 @@ on_each_database!(
             "{report}"
         );
         assert_eq!(sandbox.ledger().await, ["before"]);
+    }
+
+    /// Stalls before its step until the other consumer has made the call.
+    #[inbox_handler(consumer = "billing", from = "orders", mode = "stored")]
+    async fn stalled(
+        order: OrderPlaced,
+        steps: Steps<Db>,
+        id: MessageId,
+        charges: State<Charges>,
+        State(has_started): State<Arc<Notify>>,
+    ) -> Result<(), HandlerError> {
+        has_started.notify_one();
+        tokio::time::sleep(LEASE).await;
+        eventually("the other call", || async {
+            !charges.0.lock().unwrap().is_empty()
+        })
+        .await;
+        renamed(order, steps, id, charges).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_stalled_process_begins_no_step_of_a_message_that_was_reassigned() {
+        let (sandbox, charges) = (&Db::fresh(20).await, Charges::default());
+        let (admin, has_started) = (sandbox.admin().await, Arc::new(Notify::new()));
+        let inbox = || sandbox.inbox().state(Arc::clone(&charges)).fast_polls();
+        let old = inbox()
+            .register(stalled::handler())
+            .state(Arc::clone(&has_started));
+        let old = old.lease(LEASE).start().await;
+        sandbox.deliver(order("m-1")).await;
+        has_started.notified().await;
+        admin.pause("billing").await.unwrap();
+        until_raised(&old.monitor(), AlertKind::Paused).await;
+        // This is what the reaper does to the row of a frozen process.
+        let reap = "UPDATE inbox_messages SET status = 'pending', claimed_at = NULL, claim_token = NULL, lost_leases = 1";
+        sandbox.run(reap).await;
+
+        let new = inbox().register(renamed::handler()).start().await;
+        let change = Reassignment::new("billing", "orders").to_consumer("payments");
+        assert_eq!(admin.messages().reassign(&change).await.unwrap().moved, 1);
+        sandbox.until_count(1, "ledger").await;
+        old.stop().await;
+        new.stop().await;
+        assert_eq!(*charges.lock().unwrap(), ["m-1"]);
     }
 );
