@@ -102,7 +102,7 @@ impl Action {
         match self {
             Self::ForceReplayAll(filter) if filter.names_cause() => {
                 confirmation.text += ". If the id or the consumer has changed since, a dead letter that is only a \
-                    retry of an applied message runs again";
+                    retry of an applied message runs again, and a retry of a begun one repeats its calls";
             }
             Self::Rows(RowAction::ForceReplay { .. }, ids) => {
                 confirmation.text += &against_forcing(admin, ids).await?;

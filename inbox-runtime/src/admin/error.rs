@@ -121,8 +121,8 @@ pub enum AdminError {
     /// Another open dead letter has the same consumer and message id. Only one of them can be processed.
     #[error(
         "dead letter {id} cannot be replayed: dead letter {other} is open with the same consumer and message id; \
-         discard a mere copy or, if the id is not unique, correct its place and first replay the later one, as \
-         `inbox dead-letters show {}` describes",
+         discard a mere copy or, if the id is not unique, correct its place and follow the advice of \
+         `inbox dead-letters show {}`",
         id.max(other)
     )]
     Conflict {

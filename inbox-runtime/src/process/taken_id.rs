@@ -33,9 +33,10 @@ impl TakenBy {
             Self::Step => {
                 return FailureText::new(format_args!(
                     "an earlier message with the same id and a different payload has run a step, but may never be \
-                     applied. This may be the only copy, so keep it unless `inbox find` shows that the first one is \
-                     processed or kept. {WRONG_ID}. If this is a retry, replay it in the same way, or have it sent \
-                     again, after you have set {RETRIES_VARY}"
+                     applied, so this may be the only copy. Discard it only if it is a retry, and `inbox find` shows \
+                     that the first one is processed or kept. {WRONG_ID}, but a retry would then repeat the call. For \
+                     a retry, keep the id, and replay in the same way or have it sent again, after you have set \
+                     {RETRIES_VARY}. Steps record no type, so another type would then take the step's result"
                 ));
             }
             Self::Message(difference) => (difference, ""),

@@ -186,7 +186,8 @@ impl SourceConfig {
     /// [a collision](crate::guide::sources#two-messages-with-the-same-id). With this option, it is dropped as a
     /// duplicate, and only [counted](crate::monitor::Counts::collisions). **Set it only if you are sure of the id,
     /// because another message of that type with that id is then dropped.** So is a correction of a dead letter, unless
-    /// you [forget](crate::guide::failures#copies-of-a-failed-message) that first. Another type is still a collision.
+    /// you [forget](crate::guide::failures#copies-of-a-failed-message) that first. Another type is still a collision,
+    /// but steps record none, so give the steps of each type their own names.
     ///
     /// Defaults to `false`, except for a handler that reads a Stripe webhook's own id, without a transform. `build()`
     /// rejects this for a local source.

@@ -37,8 +37,8 @@ pub(super) fn refuse(entry: &DeadLetterEntry, facts: &Facts, refusal: Refusal) -
         Refusal::TakenId => format!(
             "another message has its id, and nothing tells whether this is a retry of that one. After you have fixed \
              the cause, `{}` reads the id again. If the id or the consumer has changed since, a dead letter that is \
-             only a retry of an applied message then runs again. {}. Discard it only if `inbox find` shows that it \
-             is a copy of a message that was processed or is still kept",
+             only a retry of an applied message then runs again, and a retry of a begun one repeats its calls. {}. \
+             Discard it only if it is a retry, and `inbox find` shows that the first message is processed or kept",
             bulk_command(entry),
             under_same_id(facts),
         ),

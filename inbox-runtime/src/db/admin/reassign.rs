@@ -182,9 +182,9 @@ impl fmt::Display for ReassignReport {
         let ids = self.left.iter().take(MAX_SHOWN).map(|id| format!(" {id}"));
         write!(
             f,
-            "; {} left, because a message that has begun a step, may have been processed, would get another id or has \
-             the id of one of the other consumer's messages could take effect twice; to finish them, start a version \
-             that still has their handler, or else check their effects and run `inbox waiting dead-letter{}`",
+            "; {} left, because moving them could repeat a step or an effect, or their ids are in use there; to finish \
+             them, start a version that still has their handler, or else check their effects and run \
+             `inbox waiting dead-letter{}`",
             self.left.len(),
             String::from_iter(ids),
         )?;

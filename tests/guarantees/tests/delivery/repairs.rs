@@ -302,7 +302,7 @@ on_each_database_tiered!(
         shop.send([event("e-1", "acc-1", true, 2)]).await;
         running.stop().await;
         let advice = shop.letters().await.remove(0).failure;
-        assert!(advice.contains("the only copy") && !advice.contains("discard"), "{advice}");
+        assert!(advice.contains("the only copy") && advice.contains("`inbox find`"), "{advice}");
 
         let source = shop.source("orders", RIGHT).retries_vary(true);
         let running = shop.inbox("orders", source).start().await;
