@@ -42,7 +42,8 @@ impl TakenBy {
             Self::Message(difference) => (difference, ""),
             Self::DeadLetter(difference) => (
                 difference,
-                ". The earlier one is a dead letter; if this one corrects it, discard that and force a replay of this one",
+                ". The earlier one is a dead letter; if this one corrects it, discard that and force a \
+                 replay of this one",
             ),
         };
         FailureText::new(match difference {

@@ -388,10 +388,10 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// [`AdminError::NeedsForce`], and can only be [forced](Self::force_replay) by its id.
     ///
     /// If the filter has a `reason` or a `cause`, this also reads the id again for a dead letter whose id belongs to
-    /// another message, such as a `collision`. **If the id or the consumer has changed since, a dead letter that is only
-    /// a retry of an applied message runs again, and a retry of a begun one repeats its calls.** These messages keep no
-    /// order. If the id is still taken, the dead letter reopens. One that has itself begun a [step](crate::Steps) keeps
-    /// its id, and is reported as [`AdminError::IdTaken`].
+    /// another message, such as a `collision`. **If the id or the consumer has changed since, a dead letter that is
+    /// only a retry of an applied message runs again, and a retry of a begun one repeats its calls.** These messages
+    /// keep no order. If the id is still taken, the dead letter reopens. One that has itself begun a
+    /// [step](crate::Steps) keeps its id, and is reported as [`AdminError::IdTaken`].
     ///
     /// # Errors
     ///

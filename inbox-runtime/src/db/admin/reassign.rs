@@ -91,9 +91,9 @@ impl Reassignment {
     /// consumer has processed it or has begun one of its [steps](crate::Steps), because the other consumer would repeat
     /// that work under other idempotency keys. [`ReassignReport::left`] lists such messages.
     ///
-    /// Between two local sources that agree on `created_at`, a message keeps its id, so it can be moved again safely. It
-    /// does not move if the other consumer has a row with that id. Any other message has no id until it runs. It does
-    /// not move again once a process has died while holding it, but nothing else shows whether it has begun.
+    /// Between two local sources that agree on `created_at`, a message keeps its id, so it can be moved again safely.
+    /// It does not move if the other consumer has a row with that id. Any other message has no id until it runs. It
+    /// does not move again once a process has died while holding it, but nothing else shows whether it has begun.
     ///
     /// Both consumers may have received the same message. If the other one's claims from that time have expired, it
     /// could not recognize its copy, so the message becomes its [late](crate::admin::DeadLetterReason::Late) dead

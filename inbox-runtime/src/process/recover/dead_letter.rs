@@ -332,7 +332,7 @@ pub(super) async fn blocked<Db: InboxDatabase>(
         && message.row.is_none()
     {
         take_copy(&mut session, message, key).await?;
-        ". Retries vary, so a correction counts as a copy too. To send one, first discard that dead letter with `--forget`"
+        ". Retries vary, so a correction counts as a copy too. To send one, run `discard --forget` first"
     } else {
         write(&mut session, message, &letter, ExistingEntry::Leave).await?;
         ""

@@ -139,7 +139,8 @@ on_each_database!(
         admin.pause("billing").await.unwrap();
         until_raised(&old.monitor(), AlertKind::Paused).await;
         // This is what the reaper does to the row of a frozen process.
-        let reap = "UPDATE inbox_messages SET status = 'pending', claimed_at = NULL, claim_token = NULL, lost_leases = 1";
+        let reap = "UPDATE inbox_messages SET status = 'pending', claimed_at = NULL, \
+            claim_token = NULL, lost_leases = 1";
         sandbox.run(reap).await;
 
         let new = inbox().register(renamed::handler()).start().await;
