@@ -239,10 +239,16 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             if outcomes.is_empty() && sent.local.is_empty() && !round.has_blocked() {
                 session.roll_back().await?;
             } else {
+                let mut local = &sent.local[..];
                 if !Self::LOCKS_WHILE_SENDING {
                     session.begin(&self.cx.begin).await?;
+                    // Another relay may have delivered some since they were read. If those were then reassigned, their
+                    // consumer could not recognize a copy. The next poll finds the rest.
+                    if !session.outbox().has_all(local).await? {
+                        local = &[];
+                    }
                 }
-                let (delivered, unstored) = local::deliver(self.cx, session, &sent.local).await?;
+                let (delivered, unstored) = local::deliver(self.cx, session, local).await?;
                 outcomes.extend_from_slice(&delivered);
                 let moved = delivered.iter().filter(|it| it.1 == PublishOutcome::Sent);
                 let moved = Vec::from_iter(moved.map(|(row, _)| *row));

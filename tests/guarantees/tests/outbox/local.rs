@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, bill, eventually,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill, eventually,
     on_each_database, on_each_database_tiered, order,
 };
 use inbox_runtime::admin::{AdminError, Filter, Reassignment, RecordKind};
@@ -425,6 +425,37 @@ async fn a_consumers_own_rules_are_refused_with_the_publishers_way_to_say_the_sa
 #[inbox_handler(consumer = "audit", from = "books")]
 async fn intruder(_order: OrderPlaced, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     Ok(())
+}
+
+#[inbox_handler(consumer = "books")]
+async fn booking(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    bill!(Sqlite, order, id, tx);
+    Ok(())
+}
+
+/// On SQLite, a relay has no lock between reading a message and delivering it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_does_not_deliver_a_message_that_has_left_the_outbox_since_it_was_read() {
+    let sandbox = &Sqlite::fresh(4).await;
+    let inbox = local(sandbox).register(booking::handler());
+    let inbox = inbox.build().await.unwrap();
+    publish(sandbox, "moved", "Paid").await;
+    // This stands for another relay, and for an operator who then reassigns the message.
+    let mut other = sandbox.pool.begin().await.unwrap();
+    let delete = sqlx::query("DELETE FROM inbox_outbox");
+    delete.execute(&mut *other).await.unwrap();
+    let running = Running::start(inbox);
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    other.commit().await.unwrap();
+
+    publish(sandbox, "later", "Paid").await;
+    until_finished(sandbox).await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger().await, ["later"]);
 }
 
 #[tokio::test]

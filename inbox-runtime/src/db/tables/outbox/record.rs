@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::rows::OutboxRows;
-use super::take::{Marked, Round};
+use super::take::{Marked, OutboxMessage, Round};
 use crate::db::driver::dialect::{Dialect, has_id, id_list};
 use crate::db::driver::query::{Query, changed, run};
 use crate::db::driver::templates::SharedSql;
@@ -120,6 +120,17 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         }
         self.advance(&Vec::from_iter(keys.iter().map(String::as_str)))
             .await
+    }
+
+    /// Returns `true` if each of these messages still has its row.
+    pub(crate) async fn has_all(&mut self, messages: &[OutboxMessage]) -> sqlx::Result<bool> {
+        if messages.is_empty() {
+            return Ok(true);
+        }
+        let rows = has_id(messages.iter().map(|it| it.row));
+        let select = Query::<Db>::new(format!("SELECT count(*) FROM {} WHERE {rows}", self.table));
+        let count: u64 = select.uncached().one(self.conn).await?.integer(0)?;
+        Ok(count == messages.len() as u64)
     }
 
     /// Deletes local messages that were [recorded](Self::record) as sent. The messages table now has the only copies,
