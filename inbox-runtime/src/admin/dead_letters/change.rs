@@ -110,7 +110,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         } else if !self.claim(session, entries, keys, rerun.as_deref()).await? {
             return Ok(ReplayOutcome::Duplicate);
         }
-        // All dead letters are locked before the first message is queued, which takes the order lock.
+        // All dead letters are locked before the order lock.
         let mut all_locked = Vec::new();
         for entry in entries {
             let locked = lock(session, entry, entries).await?;
@@ -122,6 +122,10 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
                 return Err(AdminError::busy(&subject(entry.id.0), None));
             }
             all_locked.push(locked);
+        }
+        // Storing takes no claim, so only this keeps a copy from getting a dead letter after the facts are read.
+        if let Some(consumer) = entries.first().and_then(|it| it.consumer.as_deref()) {
+            session.messages().lock_order(consumer).await?;
         }
         let (by, statements) = (self.admin.role.name(), self.admin.statements());
         for entry in &all_locked {

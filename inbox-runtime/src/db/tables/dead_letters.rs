@@ -183,22 +183,25 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         update.uncached().execute(self.conn).await.map(drop)
     }
 
-    /// Returns how a message differs from the entries that block its id, if it is no copy of them.
-    pub(crate) async fn difference(
+    /// Locks the entries that block a message's id, and returns how the message differs from them if it is no copy.
+    /// Returns `None` if no entry blocks the id any longer.
+    pub(crate) async fn lock_blocking(
         self,
         key: ClaimKey<'_>,
         content: Content<'_>,
-    ) -> sqlx::Result<Difference> {
+    ) -> sqlx::Result<Option<Difference>> {
         let select = key.query::<Db>(format!(
-            "SELECT message_type FROM {} WHERE {BY_KEY} AND {IS_BLOCKING}",
-            self.table
+            "SELECT message_type FROM {} WHERE {BY_KEY} AND {IS_BLOCKING} {}",
+            self.table,
+            Db::FOR_UPDATE
         ));
-        for row in select.uncached().all(self.conn).await? {
+        let rows = select.uncached().all(self.conn).await?;
+        for row in &rows {
             if !content.has_other_type(row.optional_text(0)?.as_deref()) {
-                return Ok(Difference::Payload);
+                return Ok(Some(Difference::Payload));
             }
         }
-        Ok(Difference::Type)
+        Ok((!rows.is_empty()).then_some(Difference::Type))
     }
 
     /// Returns `true` if the message of `letter` already has an entry that was not replayed.

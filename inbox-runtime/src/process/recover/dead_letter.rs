@@ -10,7 +10,8 @@ use super::hook::Hook;
 use super::reclaim::{commit_without_claim, reclaim, reclaim_with, try_claim};
 use crate::db::{
     ClaimKey, ClaimOutcome, DeadLetter, DeadLetterReason, Difference, ExistingEntry, FailureText,
-    InboxDatabase, MessageStatus, Recipients, RowKind, Session, StoredCopy, UNKNOWN_TENANT,
+    InboxDatabase, MessageStatus, Recipients, RowKind, Session, StoreOutcome, StoredCopy,
+    UNKNOWN_TENANT, WaitingMessage,
 };
 use crate::log_limit::log_limited;
 use crate::observe::Event;
@@ -180,6 +181,18 @@ pub(crate) async fn finish_copy<Db: InboxDatabase>(
             conn.commit(session).await.and(Ok(Finished::Duplicate))
         }
         (true, Some(how)) => {
+            let mut session = conn.open_transaction().await?;
+            let (mut rows, source, content) = (session.messages(), message.source, message.content);
+            let received = [WaitingMessage {
+                key,
+                source,
+                content,
+            }];
+            let found = statement(STORING, rows.look_again(key.consumer, &received)).await?;
+            if found != [StoreOutcome::Known(known)] {
+                conn.roll_back(session).await;
+                return Err(Retry::ALONE);
+            }
             let text = TakenBy::DeadLetter(how).explain(message.is_local);
             let letter = letter_of(
                 message,
@@ -187,7 +200,7 @@ pub(crate) async fn finish_copy<Db: InboxDatabase>(
                 DeadLetterReason::Blocked,
                 &text,
             );
-            store(conn, message, &letter).await
+            store_in(conn, session, message, &letter).await
         }
     }
 }
@@ -317,8 +330,12 @@ pub(super) async fn blocked<Db: InboxDatabase>(
     mut session: Session<Db>,
 ) -> Outcome {
     let (key, message) = (member.key(handler), &member.message);
-    let comparing = session.dead_letters().difference(key, message.content);
-    let difference = statement(STORING, comparing).await?;
+    let comparing = session.dead_letters().lock_blocking(key, message.content);
+    // The claim may have waited for a replay, which the snapshot of a repeatable read does not show.
+    let Some(difference) = statement(STORING, comparing).await? else {
+        conn.roll_back(session).await;
+        return Err(Retry::ALONE);
+    };
     let text = TakenBy::DeadLetter(difference).explain(message.is_local);
     let letter = letter(member, DeadLetterReason::Blocked, &text);
     if drop_if_discarded(&mut session, message, &letter).await? {
@@ -465,7 +482,17 @@ async fn store<Db: InboxDatabase>(
     message: &Message<'_>,
     letter: &DeadLetter<'_>,
 ) -> Outcome {
-    let mut session = conn.open_transaction().await?;
+    let session = conn.open_transaction().await?;
+    store_in(conn, session, message, letter).await
+}
+
+/// Like [`store`], in a transaction that is already open.
+async fn store_in<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    mut session: Session<Db>,
+    message: &Message<'_>,
+    letter: &DeadLetter<'_>,
+) -> Outcome {
     if drop_if_discarded(&mut session, message, letter).await? {
         return conn
             .commit_with(session, true)

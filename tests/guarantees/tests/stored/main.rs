@@ -34,6 +34,8 @@ mod order;
 mod reaper;
 mod receipt;
 #[cfg(feature = "servers")]
+mod replay_races;
+#[cfg(feature = "servers")]
 mod reruns;
 #[cfg(feature = "servers")]
 mod routing;

@@ -26,6 +26,17 @@ pub(crate) enum StoreOutcome {
     Late,
 }
 
+impl StoreOutcome {
+    /// Returns `true` if the message may get a dead letter that blocks its id.
+    const fn may_block_id(&self) -> bool {
+        match self {
+            Self::Stored => false,
+            Self::Known(copy) => copy.is_dead && copy.difference.is_some(),
+            Self::Late => true,
+        }
+    }
+}
+
 /// An earlier message with the same id as a received one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoredCopy {
@@ -66,16 +77,24 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// Stores one consumer's messages in order, and [advances](Self::advance) their keys. Their ids must be distinct.
     ///
     /// If another process stores a copy concurrently, this fails with a unique violation, and a retry finds the copy.
+    ///
+    /// An outcome that leads to a blocking dead letter holds only until this transaction ends. A later one must
+    /// [look again](Self::look_again).
     pub(crate) async fn store(
         &mut self,
         consumer: &str,
         batch: &[NewMessage<'_>],
         reached: Position,
     ) -> sqlx::Result<Vec<StoreOutcome>> {
-        if batch.iter().any(|one| one.ordering_key.is_some()) {
+        let has_keys = batch.iter().any(|one| one.ordering_key.is_some());
+        if has_keys {
             self.lock_order(consumer).await?;
         }
-        let known = self.known(consumer, batch).await?;
+        let messages = Vec::from_iter(batch.iter().map(|one| one.message));
+        let mut known = self.known(consumer, &messages).await?;
+        if !has_keys && known.iter().any(StoreOutcome::may_block_id) {
+            known = self.look_again(consumer, &messages).await?;
+        }
         let new = batch
             .iter()
             .zip(&known)
@@ -107,14 +126,27 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(known)
     }
 
+    /// Returns what storing the messages would find, and keeps their dead letters from being replayed meanwhile.
+    ///
+    /// A replay checks for other dead letters with its id under the order lock. One that was written later, on an older
+    /// look, would block the replayed message. The claim would exclude a replay too, but must not follow that lock.
+    pub(crate) async fn look_again(
+        &mut self,
+        consumer: &str,
+        batch: &[WaitingMessage<'_>],
+    ) -> sqlx::Result<Vec<StoreOutcome>> {
+        self.lock_order(consumer).await?;
+        self.known(consumer, batch).await
+    }
+
     async fn known(
         &mut self,
         consumer: &str,
-        batch: &[NewMessage<'_>],
+        batch: &[WaitingMessage<'_>],
     ) -> sqlx::Result<Vec<StoreOutcome>> {
         let ids: Vec<_> = batch
             .iter()
-            .map(|one| one.message.key.message_id.encoded())
+            .map(|one| one.key.message_id.encoded())
             .collect();
         let select = Db::find_copies(self.statements, consumer, &ids);
         let (mut claims, mut rows) = (HashMap::new(), HashMap::<_, Vec<_>>::new());
@@ -139,14 +171,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 });
             }
         }
-        let keys = Vec::from_iter(batch.iter().map(|one| one.message.key));
+        let keys = Vec::from_iter(batch.iter().map(|one| one.key));
         for (key, found) in keys.iter().zip(Db::find_other_claims(self, &keys).await?) {
             claims.extend(found.map(|claim| (key.message_id.encoded().to_owned(), claim)));
         }
         let timed = keys.into_iter().find(ClaimKey::has_created_at);
         let watermark = watermark::<Db>(self.conn, self.statements, timed).await?;
-        let known = |received: &NewMessage<'_>| {
-            let WaitingMessage { key, content, .. } = received.message;
+        let known = |received: &WaitingMessage<'_>| {
+            let WaitingMessage { key, content, .. } = *received;
             let by_claim = claims
                 .get(key.message_id.encoded())
                 .map(|claim| StoredCopy {
