@@ -58,7 +58,7 @@ pub(super) fn check(entry: &DeadLetterEntry, facts: &Facts) -> ReplayCheck {
     };
     let is_processed = facts.traces.claim == Some(Holder::Own);
     // Otherwise, the message may have run under an id that its dead letter does not know.
-    let is_known = is_processed || (facts.has_id && !facts.has_taken_id());
+    let is_known = is_processed || (facts.has_id && !facts.is_id_taken());
     ReplayCheck {
         obstacle,
         can_force: can_force(facts),
@@ -81,7 +81,7 @@ fn can_force(facts: &Facts) -> bool {
 
 /// Returns `true` if a run under the same id could take another message's result, and so never make its own call.
 fn shares_steps(facts: &Facts) -> bool {
-    let has_other = facts.has_taken_id() || facts.traces.claim == Some(Holder::Other);
+    let has_other = facts.is_id_taken() || facts.traces.claim == Some(Holder::Other);
     has_other && facts.traces.may_have_other_step
 }
 

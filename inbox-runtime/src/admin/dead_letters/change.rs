@@ -132,11 +132,13 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             let held = key_to_hold(entry, force);
             let has_new_claim = held.is_some() && !session.holds_committed_claim();
             let facts = gather::<Db>(session.tx(), statements, entry, has_new_claim).await?;
+            // Without a key, `queue` would have the id read again, which only `ReadId` has found safe.
+            let claimed = || held.ok_or_else(|| not_claimed(entry));
             let (key, rerun) = match decide(&facts, force) {
-                Decision::Run => (held, None),
+                Decision::Run => (Some(claimed()?), None),
                 Decision::ReadId => (None, None),
-                Decision::Rerun { continues: true } => (held, entry.rerun.clone()),
-                Decision::Rerun { continues: false } => (held, Some(new_rerun(entry))),
+                Decision::Rerun { continues: true } => (Some(claimed()?), entry.rerun.clone()),
+                Decision::Rerun { continues: false } => (Some(claimed()?), Some(new_rerun(entry))),
                 Decision::Duplicate => return Ok(ReplayOutcome::Duplicate),
                 Decision::AlreadyQueued => return Ok(ReplayOutcome::AlreadyQueued),
                 Decision::Refuse(why) => return Err(refuse(entry, &facts, why)),
@@ -271,8 +273,15 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
 fn key_to_hold(entry: &DeadLetterEntry, force: Force) -> Option<ClaimKey<'_>> {
     match force {
         Force::ByNumber => ClaimKey::of_forced_replay(entry),
-        _ => ClaimKey::of_dead_letter(entry).filter(|_| !entry.has_taken_id()),
+        _ => ClaimKey::of_dead_letter(entry).filter(|_| !entry.failed_for_taken_id()),
     }
+}
+
+fn not_claimed(entry: &DeadLetterEntry) -> sqlx::Error {
+    sqlx::Error::Protocol(format!(
+        "dead letter {} was to run under an id whose claim is not held; please report this bug",
+        entry.id
+    ))
 }
 
 /// Names the rerun that the next forced replay would start. Outgoing ids are derived from it.
@@ -288,7 +297,7 @@ pub(super) fn can_join(group: &[DeadLetterEntry], entry: &DeadLetterEntry) -> bo
         let has_key = ClaimKey::of_dead_letter(it).is_some();
         (
             has_key,
-            it.has_taken_id(),
+            it.failed_for_taken_id(),
             it.is_open(),
             it.created_at.is_some(),
         )

@@ -125,7 +125,7 @@ fn forced(facts: &Facts) -> Decision {
 }
 
 fn without_repeating(facts: &Facts, force: Force) -> Decision {
-    let (traces, is_taken) = (&facts.traces, facts.has_taken_id());
+    let (traces, is_taken) = (&facts.traces, facts.is_id_taken());
     let may_have_run = |why| Decision::Refuse(Refusal::MayHaveRun(why));
     match facts.reason {
         HandlerCommitted if facts.is_open => may_have_run(COMMITTED),
@@ -156,7 +156,7 @@ impl Facts {
     }
 
     /// Returns `true` if another message has the id. Of two dead letters that block each other, the older one has it.
-    pub(super) fn has_taken_id(&self) -> bool {
+    pub(super) fn is_id_taken(&self) -> bool {
         let is_later = self.traces.blocked_by.is_some_and(|other| other < self.id);
         !self.continues_rerun()
             && (matches!(self.reason, Blocked | Collision)

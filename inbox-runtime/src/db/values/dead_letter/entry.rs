@@ -91,8 +91,8 @@ impl DeadLetterEntry {
         self.is_open
     }
 
-    /// Returns `true` if the reason says that the entry's id belongs to another message.
-    pub(crate) const fn has_taken_id(&self) -> bool {
+    /// Returns `true` if the message was dead-lettered because of its id. That says nothing about who has the id now.
+    pub(crate) const fn failed_for_taken_id(&self) -> bool {
         use DeadLetterReason::{Blocked, Collision};
         matches!(self.reason, Blocked | Collision) && self.rerun.is_none()
     }
