@@ -26,10 +26,7 @@ pub(super) enum Action {
         consumer: String,
         message_type: Option<String>,
     },
-    Reassign {
-        change: Reassignment,
-        changes_consumer: bool,
-    },
+    Reassign(Reassignment),
     Rerun {
         filter: Filter,
         id: String,
@@ -164,13 +161,7 @@ impl Action {
                     of_type.unwrap_or_default()
                 )
             }
-            Self::Reassign {
-                change,
-                changes_consumer: true,
-            } => {
-                format!("reassign {change}, where they start over without their attempts and order")
-            }
-            Self::Reassign { change, .. } => format!("reassign {change}"),
+            Self::Reassign(change) => format!("reassign {change}"),
             Self::Rerun { filter, reason, .. } => {
                 let messages = counted("processed message");
                 format!("apply {messages} a second time ({reason}; {filter})")
@@ -280,7 +271,7 @@ impl Action {
                     messages.dead_letter_all(consumer, message_type.as_deref(), progress);
                 total(changing.await?, "dead-lettered")
             }
-            Self::Reassign { change, .. } => {
+            Self::Reassign(change) => {
                 let report = messages.reassign(change).await?;
                 Outcome::new(report.moved, report.to_string())
             }

@@ -451,9 +451,7 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
         (false, _) if entry.is_erased => Cell::text("replayed and erased"),
         (false, _) if entry.rerun.is_some() => Cell::text("replayed as a rerun"),
         (false, Some(true)) => State("replayed and processed", true),
-        (false, Some(false)) => {
-            Cell::text("replayed (not finished, reassigned, or its claim has expired)")
-        }
+        (false, Some(false)) => Cell::text("replayed (not finished, or its claim has expired)"),
         (false, None) if entry.message_id.is_none() => {
             Cell::text("replayed (a failure creates a new dead letter)")
         }

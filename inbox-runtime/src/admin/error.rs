@@ -142,7 +142,7 @@ pub enum AdminError {
     /// The consumer has never run with the source that messages were to be reassigned to.
     #[error(
         "the consumer `{consumer}` has never listened to a source `{name}`; check the name, or deploy that version \
-         first. A local source has its consumer's name, so local messages need both `--to-consumer` and `--to-source`"
+         first"
     )]
     SourceNotFound {
         /// The consumer's name.

@@ -172,6 +172,9 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     /// Fix the code that publishes to `from` before you call this. The messages keep their ids and their order, and
     /// dead letters are retried. A message that a relay is already sending may still go to `from`.
     ///
+    /// Use this for a misspelled destination, and not to [rename a consumer](crate::guide::production#renaming-a-consumer).
+    /// The new one has no claims, so it would run the copies of jobs that the old one has finished.
+    ///
     /// # Errors
     ///
     /// Returns an error if `to` is invalid, a relay keeps the outbox locked for too long, or a statement fails.

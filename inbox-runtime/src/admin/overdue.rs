@@ -187,11 +187,10 @@ fn unmatched(
         "no running handler of `{consumer}` takes its waiting messages from the source `{source}` with the type \
          {type_name:?}"
     );
-    if own.is_empty() && !message.steps.is_empty() {
+    if own.is_empty() {
         let remedy = format!(
-            "start a version that does; message {id} has begun a step that another consumer would repeat, so otherwise \
-             check its effects and run `inbox waiting dead-letter {id}`",
-            id = message.entry.id
+            "start a version that does, because no other consumer can take them (see \"Renaming a consumer\" in the \
+             guide); if it was retired, run `inbox waiting dead-letter --consumer {consumer}`"
         );
         return Some((what, remedy));
     }
@@ -200,21 +199,20 @@ fn unmatched(
         true => format!(" --type {}", shell_word(type_name)),
         false => String::new(),
     };
-    let change = match (is_local, own.is_empty(), of_type.is_empty()) {
-        (true, ..) => "--to-consumer NAME --to-source NAME",
-        (_, true, _) => "--to-consumer NAME",
-        (.., false) => "--to-source NAME --to-type NAME",
-        _ => "--to-source NAME",
+    let change = match (of_type.is_empty(), is_local) {
+        (true, _) => "--to-source NAME",
+        (false, true) => "--to-type NAME",
+        (false, false) => "--to-source NAME --to-type NAME",
     };
     // The consumer's messages from other sources would match too.
-    let retiring = match is_local && (own.is_empty() || !of_type.is_empty()) {
+    let retiring = match is_local && !of_type.is_empty() {
         true => format!(
             "; if it was retired, run `inbox waiting dead-letter --consumer {consumer}{of_type}`"
         ),
         false => String::new(),
     };
     let remedy = format!(
-        "start a version that does, or if that handler has moved, run `inbox waiting reassign --consumer {consumer} \
+        "start a version that does, or if the source or type was renamed, run `inbox waiting reassign --consumer {consumer} \
          --source {}{of_type} {change}`{retiring}",
         shell_word(source)
     );

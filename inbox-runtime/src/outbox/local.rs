@@ -133,7 +133,8 @@ pub(crate) async fn deliver<Db: InboxDatabase>(
 fn no_consumer(name: &str) -> FailureText {
     FailureText::new(format_args!(
         "no consumer named `{name}` has started with a local source; start one with \
-         `.source({name:?}, SourceConfig::local())` and `consumer = {name:?}`, or run `inbox outbox redirect`"
+         `.source({name:?}, SourceConfig::local())` and `consumer = {name:?}`, or, if the name is misspelled, run \
+         `inbox outbox redirect`"
     ))
 }
 

@@ -242,8 +242,8 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 let mut local = &sent.local[..];
                 if !Self::LOCKS_WHILE_SENDING {
                     session.begin(&self.cx.begin).await?;
-                    // Another relay may have delivered some since they were read. If those were then reassigned, their
-                    // consumer could not recognize a copy. The next poll finds the rest.
+                    // Another relay may have delivered some since they were read. If an operator had redirected
+                    // them first, they would reach two consumers. The next poll finds the rest.
                     if !session.outbox().has_all(local).await? {
                         local = &[];
                     }

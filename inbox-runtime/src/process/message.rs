@@ -248,8 +248,6 @@ pub(crate) struct LeasedRow {
     pub(crate) consumer: String,
     pub(crate) kind: RowKind,
     pub(crate) lease: Lease,
-    /// When the lease was requested. It cannot expire sooner than its duration after that.
-    pub(crate) requested_at: Instant,
     /// Whether the row was leased as a retry or a replay.
     pub(crate) is_retry: bool,
     pub(crate) lost_leases: u32,

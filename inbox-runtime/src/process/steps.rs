@@ -14,7 +14,7 @@ use super::failure::Abort;
 use super::group::Group;
 use super::message::Message;
 use super::outcome::Retry;
-use super::report::{commit_failed, guarded, infrastructure, statement};
+use super::report::{commit_failed, infrastructure, statement};
 use super::suspended::{Request, Suspended};
 use super::taken_id::TakenBy;
 use crate::connection::with_timeout;
@@ -121,7 +121,6 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 Ok(Some(result))
             }
             StepState::Leased => {
-                self.check_row().await?;
                 // A call cannot be undone, so a failover must keep the lease and the results that led to it.
                 let limit = self.conn.cx.settings.lease / 3;
                 let is_durable = self.conn.is_replicated(limit).await;
@@ -131,18 +130,6 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
             }
             StepState::Busy => Err(Retry::IN_PROGRESS_ELSEWHERE.into()),
         }
-    }
-
-    /// Fails if this process has stalled and lost the message's row. An operator may have given that to another
-    /// consumer, whose idempotency keys differ. While the row is still held, a reassignment finds the leased step.
-    async fn check_row(&mut self) -> Result<(), Retry> {
-        let (row, lease) = (self.message.row, self.conn.cx.settings.lease);
-        let Some(row) = row.filter(|it| it.requested_at.elapsed() >= lease) else {
-            return Ok(());
-        };
-        let mut session = self.begin().await?;
-        guarded(session.messages().hold(row.lease)).await?;
-        self.conn.commit(session).await
     }
 
     /// Waits out an outage, because only this process has the result.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use inbox_core::Envelope;
 use inbox_core::adapter::{Capabilities, Delivery, Peer};
@@ -49,7 +49,6 @@ impl<Db: InboxDatabase> Deliverer<Db> {
         leases: &Arc<Leases<Db>>,
         lane: usize,
         is_retry: bool,
-        requested_at: Instant,
         message: LeasedMessage,
     ) {
         // A lease takes only rows whose source this process has.
@@ -83,7 +82,6 @@ impl<Db: InboxDatabase> Deliverer<Db> {
                 kind => kind,
             },
             lease: message.lease,
-            requested_at,
             is_retry,
             lost_leases: message.lost_leases,
             waited: message.waited,

@@ -407,7 +407,6 @@ impl<Db: InboxDatabase> Leaser<Db> {
             ..self.terms(&backlog.subscriptions, &finished)
         };
         let mut reached = dispatcher.backlog.horizon();
-        let requested_at = Instant::now();
         let leased = advance_and_lease(session, terms, &dispatcher.backlog).await?;
         let count = leased.len();
         if count == limit {
@@ -418,14 +417,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         rows.cursor.advance(reached);
         for message in leased {
             self.deliverer
-                .deliver(
-                    dispatcher,
-                    &self.leases,
-                    lane,
-                    is_retry,
-                    requested_at,
-                    message,
-                )
+                .deliver(dispatcher, &self.leases, lane, is_retry, message)
                 .await;
         }
         Ok(count)

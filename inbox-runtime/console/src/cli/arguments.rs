@@ -308,7 +308,7 @@ pub(super) enum Waiting {
         #[command(flatten)]
         filter: WaitingFilter,
     },
-    /// Move the messages that wait for a handler that was moved or renamed
+    /// Give a consumer's waiting messages another source or type, after you have renamed one
     #[command(group = clap::ArgGroup::new("to").required(true).multiple(true))]
     Reassign {
         /// The consumer that the messages belong to
@@ -326,9 +326,6 @@ pub(super) enum Waiting {
         /// Run them in the handler of this type
         #[arg(long, group = "to", value_name = "TYPE", requires = "message_type")]
         to_type: Option<String>,
-        /// Give them to this consumer, as new deliveries. Messages that have begun a step stay
-        #[arg(long, group = "to", value_name = "CONSUMER")]
-        to_consumer: Option<String>,
     },
 }
 
@@ -387,7 +384,7 @@ pub(super) enum Outbox {
     },
     /// Retry dead or scheduled messages now, or all dead letters
     Retry(IdsOrAll),
-    /// Change the destination of unsent messages, keeping their ids and order
+    /// Correct a misspelled destination of unsent messages, keeping their ids and order
     Redirect { from: String, to: String },
     /// Delete unsent messages, which unblocks later messages with the same key
     Discard(Ids),

@@ -311,22 +311,13 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 message_type,
                 to_source,
                 to_type,
-                to_consumer,
             }) => {
-                let changes_consumer = to_consumer.is_some();
                 let mut change = Reassignment::new(consumer, source);
                 change = message_type
                     .into_iter()
                     .fold(change, Reassignment::message_type);
                 change = to_source.into_iter().fold(change, Reassignment::to_source);
-                change = to_type.into_iter().fold(change, Reassignment::to_type);
-                change = to_consumer
-                    .into_iter()
-                    .fold(change, Reassignment::to_consumer);
-                Action::Reassign {
-                    change,
-                    changes_consumer,
-                }
+                Action::Reassign(to_type.into_iter().fold(change, Reassignment::to_type))
             }
             CliCommand::Blocked(Blocked::Resume(Ids { ids })) => {
                 Action::rows(RowAction::Resume, ids)

@@ -10,7 +10,6 @@ use crate::db::{
     BlockedKey, InboxDatabase, ProcessedEntry, ReassignReport, Reassignment, Scan, WaitingDetails,
     WaitingEntry, WaitingId,
 };
-use crate::settings::RoutingEntry;
 pub use rerun::RerunReport;
 
 /// The filter conditions that select waiting messages.
@@ -311,7 +310,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
             .await
     }
 
-    /// Moves waiting messages to another source, type or consumer. It leaves those that might then take effect twice.
+    /// Moves a consumer's waiting messages to another source or type. It leaves those whose ids would change.
     ///
     /// A waiting message runs only in a handler of its consumer that takes its source and type. If you move or rename
     /// that handler, its messages keep waiting, and [`Admin::status`] raises an alert. Running messages, processed
@@ -319,7 +318,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::SourceNotFound`] if no inbox has run the resulting consumer with the resulting source, or
+    /// Returns [`AdminError::SourceNotFound`] if no inbox has run the consumer with the resulting source, or
     /// an error if a statement fails.
     ///
     /// # Cancel safety
@@ -341,28 +340,19 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
         R: CanChange,
     {
         let work = async {
-            let keeps_ids = self.check_destination(change).await?;
+            let has_same_ids = self.check_destination(change).await?;
             let (mut next, mut report) = (Some(0), ReassignReport::default());
             while let Some(after) = next {
-                let late_before = match change.new_consumer() {
-                    Some(to) => {
-                        self.admin
-                            .read_messages(|rows, _| Box::pin(rows.claims_expired_before(to)))
-                            .await?
-                    }
-                    None => None,
-                };
                 let writing = self.admin.write("a waiting message", move |session, _| {
                     Box::pin(async move {
                         session
                             .messages()
-                            .reassign(change, keeps_ids, late_before, after)
+                            .reassign(change, has_same_ids, after)
                             .await
                     })
                 });
                 let (batch, last) = writing.await?;
                 report.moved += batch.moved;
-                report.late += batch.late;
                 report.left.extend(batch.left);
                 next = last;
                 tokio::time::sleep(BATCH_PAUSE).await;
@@ -377,42 +367,26 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
         self.admin.audited(action, work, ToString::to_string).await
     }
 
-    /// Returns `true` if the destination identifies a message as the old source does.
+    /// Returns `true` if the new source identifies a message as the old one does.
     async fn check_destination(&self, change: &Reassignment) -> Result<bool, AdminError> {
-        let consumer = change.to_consumer.as_ref().unwrap_or(&change.consumer);
         let source = change.to_source.as_ref().unwrap_or(&change.source);
         let rows = self.admin.consumer_rows().await?;
-        let rules_of = |consumer: &String, source| {
-            let record = rows.iter().find(|row| row.name == *consumer);
-            let mut rules = record
-                .and_then(|row| row.routing_entries())
-                .unwrap_or_default();
-            rules.retain(|it| it.subscription.source.as_ref() == Some(source));
+        let record = rows.iter().find(|row| row.name == change.consumer);
+        let rules = record
+            .and_then(|row| row.routing_entries())
+            .unwrap_or_default();
+        let of = |source| {
             rules
+                .iter()
+                .filter(move |it| it.subscription.source.as_ref() == Some(source))
         };
-        let (old, new) = (
-            rules_of(&change.consumer, &change.source),
-            rules_of(consumer, source),
-        );
-        if new.is_empty() {
+        if of(source).next().is_none() {
             return Err(AdminError::SourceNotFound {
-                consumer: consumer.clone(),
+                consumer: change.consumer.clone(),
                 name: source.clone(),
             });
         }
-        if change.new_consumer().is_none() {
-            return Ok(old
-                .iter()
-                .all(|old| new.iter().any(|new| new.identifies_like(old))));
-        }
-        // Only a local message has an id that no handler's options can change.
-        let has_created_at = |consumer: &String| {
-            let record = rows.iter().find(|row| row.name == *consumer)?;
-            Some(record.local_rule()?.has_created_at)
-        };
-        Ok(!old.is_empty()
-            && old.iter().chain(&new).all(RoutingEntry::is_local)
-            && has_created_at(&change.consumer) == has_created_at(consumer))
+        Ok(of(&change.source).all(|old| of(source).any(|new| new.identifies_like(old))))
     }
 
     /// Returns one page of blocked ordering keys, oldest head first.

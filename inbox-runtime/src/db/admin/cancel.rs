@@ -19,7 +19,8 @@ use crate::db::values::status::MessageStatus::Dead;
 use crate::db::values::unidentified::Unidentified;
 
 /// The condition for the rows of the consumer `$1` and, unless it is NULL, of the type `$2`.
-const OF_TYPE: &str = "consumer_name = $1 AND ($2 IS NULL OR COALESCE(message_type, '') = $2)";
+pub(super) const OF_TYPE: &str =
+    "consumer_name = $1 AND ($2 IS NULL OR COALESCE(message_type, '') = $2)";
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 

@@ -272,11 +272,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Returns the steps that the message in a row has begun.
-    pub(super) async fn steps(
-        &mut self,
-        consumer: &str,
-        kind: &RowKind,
-    ) -> sqlx::Result<Vec<String>> {
+    async fn steps(&mut self, consumer: &str, kind: &RowKind) -> sqlx::Result<Vec<String>> {
         let Some(message) = kind.identified() else {
             return Ok(Vec::new());
         };

@@ -10,7 +10,7 @@ use crate::db::driver::query::{Query, Row};
 /// Where an unidentified message comes from. Its rows share this in place of an id.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::db) enum Origin {
-    /// It was parked or reassigned, and got this random number.
+    /// It was parked, and got this random number.
     Parked(i64),
     /// It was replayed from the dead letter with this id.
     Replayed(i64),
@@ -90,11 +90,6 @@ impl Recipients {
 
     pub(in crate::db) fn add(&mut self, consumer: &str) {
         self.all.insert(consumer.to_owned());
-        self.declined.remove(consumer);
-    }
-
-    pub(in crate::db) fn remove(&mut self, consumer: &str) {
-        self.all.remove(consumer);
         self.declined.remove(consumer);
     }
 

@@ -1,6 +1,8 @@
 //! Generates deploys of the consumers of local messages. No order of them may run a message twice, or out of order.
 //! That includes a rename that crashes just after a commit, and is rolled back.
 //!
+//! It ends as the guide says: the last release keeps a handler under each old name, until those have no messages left.
+//!
 //! Unlike the main model, this one lets its steps overlap, because a rolling deploy is a race.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -12,7 +14,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, eventually, on_each_database,
 };
 use inbox_runtime::__internal::{CallError, Handler, HandlerFuture, HandlerSpec, Hooks, Mode};
-use inbox_runtime::admin::{Admin, Operator, Reassignment};
+use inbox_runtime::admin::{Admin, Operator};
 use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::testing::FailPoint;
@@ -71,8 +73,6 @@ struct Published {
     /// The index of its type.
     kind: usize,
     key: Option<u8>,
-    /// Whether an operator may have given it to another consumer.
-    is_moved: bool,
 }
 
 struct Fleet<Db: TestDatabase> {
@@ -99,7 +99,7 @@ impl<Db: TestDatabase> Fleet<Db> {
             // An earlier release is a rollback, or another instance.
             let release = releases[rng.usize(..releases.len())];
             let other = Release::any(&mut rng);
-            match rng.u8(..13) {
+            match rng.u8(..12) {
                 0 | 1 if fleet.running.len() < 3 => fleet.start(release).await,
                 2 if fleet.running.len() < 3 => {
                     releases.push(other);
@@ -113,10 +113,7 @@ impl<Db: TestDatabase> Fleet<Db> {
                     fleet.stop(rng.usize(..fleet.running.len())).await
                 }
                 6 => fleet.until_settled().await,
-                7 if rng.bool() && !fleet.running.is_empty() => {
-                    fleet.move_to(fleet.running[0].0).await
-                }
-                8 if !fleet.running.is_empty() => fleet.crash_a_rename(other, &mut rng).await,
+                7 if !fleet.running.is_empty() => fleet.crash_a_rename(other, &mut rng).await,
                 _ => fleet.publish(&mut rng).await,
             }
         }
@@ -125,13 +122,30 @@ impl<Db: TestDatabase> Fleet<Db> {
     }
 
     fn builder(&self, release: Release) -> InboxBuilder<Db> {
+        self.with_handlers(
+            release,
+            &Vec::from_iter(release.consumers.into_iter().zip(TYPES)),
+        )
+    }
+
+    /// Returns a release that also runs the messages that were published to other consumers.
+    fn with_old_names(&self, release: Release) -> InboxBuilder<Db> {
+        let all = CONSUMERS.map(|consumer| TYPES.map(|types| (consumer, types)));
+        self.with_handlers(release, all.as_flattened())
+    }
+
+    fn with_handlers(
+        &self,
+        release: Release,
+        handlers: &[(&'static str, &'static [&'static str])],
+    ) -> InboxBuilder<Db> {
         let mut builder = Inbox::builder(self.sandbox.lazy_pool(8))
             .fast_polls()
             .fast_retries();
-        for consumer in BTreeSet::from(release.consumers) {
+        for consumer in BTreeSet::from_iter(handlers.iter().map(|it| it.0)) {
             builder = builder.source(consumer, SourceConfig::local());
         }
-        for (consumer, types) in release.consumers.into_iter().zip(TYPES) {
+        for &(consumer, types) in handlers {
             let mut spec = HandlerSpec::new(consumer, types[0])
                 .on(types)
                 .mode(release.mode);
@@ -182,7 +196,6 @@ impl<Db: TestDatabase> Fleet<Db> {
                     destination,
                     kind,
                     key,
-                    is_moved: false,
                 });
             }
             tx.commit().await.unwrap();
@@ -199,8 +212,7 @@ impl<Db: TestDatabase> Fleet<Db> {
     async fn until_settled(&self) {
         let can_run = |it: &Published| {
             let mut releases = self.running.iter();
-            !it.is_moved
-                && releases.any(|(release, _)| release.consumers[it.kind] == it.destination)
+            releases.any(|(release, _)| release.consumers[it.kind] == it.destination)
         };
         eventually("the messages that can run", || async {
             let ledger = self.ledger().await;
@@ -217,23 +229,7 @@ impl<Db: TestDatabase> Fleet<Db> {
         .await;
     }
 
-    /// Reassigns all waiting messages to the consumers of a release, even those that another one is about to run.
-    async fn move_to(&mut self, release: Release) {
-        let ledger = self.ledger().await;
-        for (number, message) in self.published.iter_mut().enumerate() {
-            message.is_moved |=
-                !ledger.contains(&number) && message.destination != release.consumers[message.kind];
-        }
-        for (to, types) in release.consumers.into_iter().zip(TYPES) {
-            for from in CONSUMERS.into_iter().filter(|from| *from != to) {
-                let change = Reassignment::new(from, from).message_type(types[0]);
-                let change = change.to_consumer(to).to_source(to);
-                self.admin.messages().reassign(&change).await.unwrap();
-            }
-        }
-    }
-
-    /// Gives the waiting messages to `release`, kills that after its first commit, and gives the rest back.
+    /// Starts `release` with a handler under each old name, kills it after its first commit, and rolls back.
     async fn crash_a_rename(&mut self, release: Release, rng: &mut Rng) {
         eprintln!("a crash of {release:?}");
         let previous = self.running[0].0;
@@ -249,11 +245,10 @@ impl<Db: TestDatabase> Fleet<Db> {
         for consumer in previous.consumers {
             self.admin.resume(consumer).await.unwrap();
         }
-        self.move_to(release).await;
 
         let script = Arc::new(Mutex::new(Script::default()));
         script.lock().unwrap().crash = Some((FailPoint::AfterCommit, None));
-        let process = Process::start(self.builder(release), Arc::clone(&script)).await;
+        let process = Process::start(self.with_old_names(release), Arc::clone(&script)).await;
         eventually("the crash", || async {
             let unfinished = self.sandbox.count("inbox_messages WHERE status <> 'done'");
             unfinished.await == 0 || script.lock().unwrap().crash.is_none()
@@ -268,18 +263,17 @@ impl<Db: TestDatabase> Fleet<Db> {
             Db::in_seconds(0),
         );
         self.sandbox.run(&reap).await;
-        self.move_to(previous).await;
         self.start(previous).await;
     }
 
-    /// Ends with one release, which gets all remaining messages.
+    /// Ends with one release, which runs all remaining messages.
     async fn finish(&mut self, last: Release) {
-        self.start(last).await;
+        let running = self.with_old_names(last).start().await;
+        self.running.push((last, running));
         while self.running.len() > 1 {
             self.stop(0).await;
         }
         self.sandbox.until_count(0, "inbox_outbox").await;
-        self.move_to(last).await;
         self.sandbox
             .until_count(0, "inbox_messages WHERE status <> 'done'")
             .await;
@@ -300,7 +294,7 @@ impl<Db: TestDatabase> Fleet<Db> {
         let mut last = HashMap::new();
         for number in ledger {
             let message = &self.published[number];
-            if let Some(key) = message.key.filter(|_| !message.is_moved) {
+            if let Some(key) = message.key {
                 let previous = last.insert((message.destination, key), number);
                 assert!(
                     previous < Some(number),

@@ -10,6 +10,7 @@ mod local;
 mod model;
 mod operation;
 mod process;
+mod renames;
 mod system;
 mod version;
 

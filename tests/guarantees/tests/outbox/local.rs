@@ -7,7 +7,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill, eventually,
     on_each_database, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{AdminError, Filter, Reassignment, RecordKind};
+use inbox_runtime::admin::{AdminError, Filter, RecordKind};
 use inbox_runtime::extract::Tenant;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::outbox::{Publish as _, Publishing};
@@ -189,7 +189,7 @@ on_each_database!(
             .await;
         let alert = until_listed(sandbox, 1, AlertKind::Overdue).await.text();
         for command in [
-            "reassign --consumer books --source books --type Refunded --to-consumer NAME --to-source NAME",
+            "reassign --consumer books --source books --type Refunded --to-type NAME",
             "inbox waiting dead-letter --consumer books --type Refunded",
         ] {
             assert!(alert.contains(command), "{alert}");
@@ -444,7 +444,7 @@ async fn a_relay_does_not_deliver_a_message_that_has_left_the_outbox_since_it_wa
     let inbox = local(sandbox).register(booking::handler());
     let inbox = inbox.build().await.unwrap();
     publish(sandbox, "moved", "Paid").await;
-    // This stands for another relay, and for an operator who then reassigns the message.
+    // This stands for another relay, which delivers the message after an operator has redirected it.
     let mut other = sandbox.pool.begin().await.unwrap();
     let delete = sqlx::query("DELETE FROM inbox_outbox");
     delete.execute(&mut *other).await.unwrap();
@@ -548,11 +548,6 @@ mod options {
             Ok(())
         }
 
-        #[inbox_handler(consumer = "ledger")]
-        async fn former(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-            Ok(())
-        }
-
         #[tokio::test(flavor = "multi_thread")]
         async fn a_row_has_a_creation_time_if_any_recorded_rule_has_one() {
             let sandbox = &Db::fresh(4).await;
@@ -571,117 +566,6 @@ mod options {
             let timed = "SELECT message_id FROM inbox_messages WHERE created_at IS NOT NULL";
             assert_eq!(sandbox.texts(timed).await, ["after"]);
             assert_eq!(sandbox.ledger().await, ["before", "after"]);
-        }
-
-        #[inbox_handler(consumer = "ledger", created_at = "header:created-at")]
-        async fn former_timed(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
-            Ok(())
-        }
-
-        #[tokio::test(flavor = "multi_thread")]
-        async fn a_row_keeps_its_id_only_under_equal_rules_and_without_one_stays_after_a_lost_lease()
-         {
-            for keeps_id in [true, false] {
-                let sandbox = &Db::fresh(4).await;
-                let old = process(sandbox).source("ledger", SourceConfig::local());
-                old.register(former_timed::handler()).build().await.unwrap();
-                publish_with(sandbox, "ledger", "m-1", |it| it.local()).await;
-                let running = match keeps_id {
-                    true => local(sandbox).register(timed::handler()).start().await,
-                    false => local(sandbox).register(books::handler()).start().await,
-                };
-                sandbox.until_count(1, "inbox_messages").await;
-                running.stop().await;
-
-                let messages = sandbox.admin().await.messages();
-                let reassign = async |from, to| {
-                    let change = Reassignment::new(from, from).to_consumer(to).to_source(to);
-                    messages.reassign(&change).await.unwrap().to_string()
-                };
-                assert_eq!(reassign("ledger", "books").await, "1 reassigned");
-                let kept = "inbox_messages WHERE message_id = 'm-1' AND created_at IS NOT NULL";
-                assert_eq!(sandbox.count(kept).await, i64::from(keeps_id));
-
-                let now = Db::in_seconds(0);
-                sandbox
-                    .run(&format!(
-                        "UPDATE inbox_messages SET status = 'processing', claimed_at = {now}"
-                    ))
-                    .await;
-                let report = reassign("books", "ledger").await;
-                assert!(report.starts_with("0 reassigned; 1 leased"), "{report}");
-                sandbox.run("UPDATE inbox_messages SET status = 'pending', claimed_at = NULL, lost_leases = 1").await;
-                let report = reassign("books", "ledger").await;
-                let expected = if keeps_id {
-                    "1 reassigned"
-                } else {
-                    "0 reassigned; 1 left"
-                };
-                assert!(report.starts_with(expected), "{report}");
-            }
-        }
-
-        #[tokio::test(flavor = "multi_thread")]
-        async fn a_message_that_is_reassigned_after_the_retention_is_late() {
-            // Without a purge, the expired claim could still be deleted while the messages move.
-            for has_purged in [true, false] {
-                let sandbox = &Db::fresh(4).await;
-                let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-                let old = process(sandbox).source("ledger", SourceConfig::local());
-                old.register(former::handler()).build().await.unwrap();
-                let new = || local(sandbox).register(books::handler());
-                for id in ["old", "recent", "both"] {
-                    publish_with(sandbox, "ledger", id, |it| it.local()).await;
-                }
-                publish(sandbox, "both", "Paid").await;
-                let running = new().start().await;
-                sandbox
-                    .until_count(1, "inbox_messages WHERE status = 'done'")
-                    .await;
-                running.stop().await;
-                let long_ago = Db::in_seconds(-30 * 86_400);
-                for (table, time) in [
-                    ("inbox_processed_messages", "received_at"),
-                    ("inbox_messages", "received_at"),
-                    ("inbox_messages", "delayed_since"),
-                    ("inbox_messages", "stored_at"),
-                    ("inbox_messages", "done_at"),
-                ] {
-                    let age = format!(
-                        "UPDATE {table} SET {time} = {long_ago} WHERE {time} IS NOT NULL AND message_id <> 'recent'"
-                    );
-                    sandbox.run(&age).await;
-                }
-                if has_purged {
-                    admin.purge(&all, drop).await.unwrap();
-                    assert_eq!(sandbox.claims_total().await, 0);
-                }
-
-                let rename = Reassignment::new("ledger", "ledger")
-                    .to_consumer("books")
-                    .to_source("books");
-                let report = admin.messages().reassign(&rename).await.unwrap();
-                assert_eq!(report.left.len(), usize::from(!has_purged));
-                let running = new().start().await;
-                let (letters, due) = (
-                    admin.dead_letters(),
-                    "inbox_messages WHERE consumer_name = 'books' AND status NOT IN ('done', 'dead')",
-                );
-                letters.replay_all(&all, drop).await.unwrap();
-                sandbox.until_count(0, due).await;
-                assert_eq!(sorted_ledger(sandbox).await, ["both", "recent"]);
-                // Without a purge, the new consumer still has a row with the id `both`.
-                let late = 1 + u64::from(has_purged);
-                assert_eq!(sandbox.dead_letters().await, vec!["late"; late as usize]);
-                assert_eq!((report.moved, report.late), (1 + late, late));
-
-                let late = letters.list(&all).await.unwrap().entries;
-                let first = late.iter().map(|it| it.id).min().unwrap();
-                letters.force_replay(first).await.unwrap();
-                sandbox.until_count(0, due).await;
-                running.stop().await;
-                assert_eq!(sorted_ledger(sandbox).await, ["both", "old", "recent"]);
-            }
         }
 
         #[tokio::test(flavor = "multi_thread")]

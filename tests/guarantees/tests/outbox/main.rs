@@ -7,8 +7,6 @@ mod post;
 mod producer;
 
 #[cfg(feature = "servers")]
-mod begun;
-#[cfg(feature = "servers")]
 mod brokers;
 #[cfg(feature = "servers")]
 mod history;

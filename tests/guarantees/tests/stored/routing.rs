@@ -300,43 +300,21 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_message_that_might_then_run_twice_is_not_reassigned() {
+    async fn a_message_that_would_get_another_id_is_not_reassigned() {
         let fleet = Fleet::<Db>::new().await;
-        fleet.store(STORED, &["a-1"]).await;
-        fleet
-            .run_until_left(fleet.receiving(fleet.with_handlers(&[STORED, AUDIT])), 0)
-            .await;
-        fleet
-            .sandbox
-            .run("UPDATE inbox_messages SET status = 'pending', done_at = NULL")
-            .await;
-        let (messages, from) = (
-            fleet.admin().await.messages(),
-            Reassignment::new("billing", "orders"),
-        );
-        assert_eq!(
-            messages
-                .reassign(&from.clone().to_consumer("audit"))
-                .await
-                .unwrap()
-                .moved,
-            0
-        );
-        fleet.run_until_left(fleet.worker(STORED), 0).await;
-
+        fleet.store(STORED, &["b-1", "c-1"]).await;
+        fleet.lease_to_a_stranger("c-1", 3600).await;
         let us = SourceConfig::without_broker().id_scope("us");
         fleet
             .dead_letter(fleet.inbox(INLINE.on(&["Old"])).source("us", us))
             .await;
         fleet.replay_all().await;
-        assert_eq!(
-            messages
-                .reassign(&from.to_source("us"))
-                .await
-                .unwrap()
-                .moved,
-            0
-        );
+        let change = Reassignment::new("billing", "orders").to_source("us");
+        let messages = fleet.sandbox.admin().await.messages();
+        let report = messages.reassign(&change).await.unwrap();
+        assert_eq!((report.moved, report.left.len(), report.leased), (1, 1, 1));
+        let moved = "SELECT message_id FROM inbox_messages WHERE source = 'us'";
+        assert_eq!(fleet.sandbox.texts(moved).await, ["b-1"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -384,57 +362,6 @@ on_each_database_tiered!(
 
         fleet.run_until_left(fleet.inbox(AUDIT), 1).await;
         assert_eq!(fleet.booked("audit").await, ["a-1"]);
-        fleet.run_until_left(fleet.inbox(INLINE), 0).await;
-        fleet.expect(&["a-1"]).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn another_consumer_gets_reassigned_messages_like_new_deliveries() {
-        let fleet = Fleet::<Db>::new().await;
-        fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
-        fleet.store(ORDERED, &["b-1", "b-2"]).await;
-        fleet.replay_all().await;
-        let running = fleet.scoped(AUDIT).start().await;
-        fleet.deliver(&["b-1"]).await;
-
-        let renamed = Reassignment::new("billing", "orders").to_consumer("audit");
-        assert_eq!(
-            fleet
-                .admin()
-                .await
-                .messages()
-                .reassign(&renamed)
-                .await
-                .unwrap()
-                .moved,
-            3
-        );
-        eventually("every row has ended", || async {
-            fleet.rows("TRUE").await == 0
-        })
-        .await;
-        running.stop().await;
-        let mut audited = fleet.booked("audit").await;
-        audited.sort();
-        assert_eq!(audited, ["eu/a-1", "eu/b-1", "eu/b-2"]);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn an_unrouted_message_stays_if_it_is_older_than_the_other_consumers_claims() {
-        let fleet = Fleet::<Db>::new().await;
-        fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
-        fleet.replay_all().await;
-        fleet.inbox(AUDIT).build().await.unwrap();
-        let purged = format!(
-            "UPDATE inbox_consumers SET watermark = {}",
-            Db::in_seconds(1)
-        );
-        fleet.sandbox.run(&purged).await;
-
-        let renamed = Reassignment::new("billing", "orders").to_consumer("audit");
-        let messages = fleet.admin().await.messages();
-        let report = messages.reassign(&renamed).await.unwrap();
-        assert_eq!((report.moved, report.left.len()), (0, 1));
         fleet.run_until_left(fleet.inbox(INLINE), 0).await;
         fleet.expect(&["a-1"]).await;
     }

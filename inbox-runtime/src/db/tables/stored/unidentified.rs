@@ -109,39 +109,21 @@ impl<Db: Storing> StoredRows<'_, Db> {
         consumer: &str,
         takers: &Recipients,
     ) -> sqlx::Result<bool> {
-        self.lock_recipients().await?;
+        // This must precede the locks on the message's rows.
+        lock::<Db>(self.conn, self.statements, "recipients").await?;
         // If the lease was lost, its new holder decides.
         if !self.hold(lease).await? {
             return Ok(true);
         }
-        self.update_recipients(lease.row, consumer, |recipients| {
-            recipients.decline(consumer);
-            takers.iter().for_each(|taker| recipients.add(taker));
-        })
-        .await
-    }
-
-    /// Takes the lock for changing recipients, which must precede the locks on their rows.
-    pub(in crate::db) async fn lock_recipients(&mut self) -> sqlx::Result<()> {
-        lock::<Db>(self.conn, self.statements, "recipients").await
-    }
-
-    /// Changes the recipients of the message in a locked row of `consumer`, and adds and deletes rows to match.
-    /// Returns `false`, and changes nothing, if the message would reach nobody.
-    pub(in crate::db) async fn update_recipients(
-        &mut self,
-        row: i64,
-        consumer: &str,
-        change: impl FnOnce(&mut Recipients),
-    ) -> sqlx::Result<bool> {
-        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let (table, row, now) = (self.table, lease.row, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!(
             "SELECT origin, origin_id, recipients, declined_by FROM {table} WHERE id = {row}"
         ));
         let found = select.uncached().one(self.conn).await?;
         let before = Recipients::read(&found)?;
         let mut after = before.clone();
-        change(&mut after);
+        after.decline(consumer);
+        takers.iter().for_each(|taker| after.add(taker));
         let reached = Vec::from_iter(after.iter().filter(|name| after.reaches(name)));
         if reached.is_empty() {
             return Ok(false);

@@ -48,8 +48,7 @@ pub enum DeadLetterReason {
     /// replay reads it again, and a forced replay runs the message without one.
     InvalidCreatedAt,
     /// The message was created before the consumer's [watermark](crate::guide::retention), so it may be a duplicate
-    /// whose claim was purged. Only a forced replay runs it. A message that was
-    /// [reassigned](crate::admin::Reassignment::to_consumer) after the retention has this reason too.
+    /// whose claim was purged. Only a forced replay runs it.
     Late,
     /// An operator [dead-lettered](crate::admin::Messages::dead_letter) the message while it was waiting.
     Canceled,

@@ -1,35 +1,26 @@
 //! An operator's batches stay within their time limit, however long a round trip takes.
 
 use inbox_guarantees::BuilderExt as _;
-use inbox_runtime::admin::{Admin, Filter, Reassignment, RerunRequest};
+use inbox_runtime::admin::{Admin, Filter, RerunRequest};
 use inbox_runtime::schema::Tables;
 use sqlx::Postgres;
 
 use crate::advancing::tapped;
-use crate::fleet::{Fleet, ORDERED, ids};
+use crate::fleet::{Fleet, ORDERED, STORED, ids};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_rows_are_reassigned_in_separate_transactions() {
-    let (fleet, ids) = (Fleet::<Postgres>::new().await, ids(1, 3));
-    fleet.store(ORDERED, &ids).await;
-    let successor = || {
-        fleet
-            .builder(ORDERED)
-            .source("invoices", fleet.sandbox.broker.queue("invoices"))
-    };
-    successor().build().await.unwrap();
+async fn slow_rows_are_dead_lettered_in_separate_transactions() {
+    let fleet = Fleet::<Postgres>::new().await;
+    fleet.store(STORED, &ids(3, 1)).await;
     let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.6); RETURN new; END';
-        CREATE TRIGGER slow BEFORE UPDATE OF source ON inbox_messages FOR EACH ROW EXECUTE FUNCTION slow()";
+        CREATE TRIGGER slow BEFORE UPDATE OF status ON inbox_messages FOR EACH ROW EXECUTE FUNCTION slow()";
     fleet.sandbox.run(slow).await;
 
-    let admin = fleet.sandbox.admin().await;
-    let change = Reassignment::new("billing", "orders").to_source("invoices");
-    assert_eq!(admin.messages().reassign(&change).await.unwrap().moved, 3);
+    let messages = fleet.sandbox.admin().await.messages();
+    let canceling = messages.dead_letter_all("billing", None, drop);
+    assert_eq!(canceling.await.unwrap(), 3);
     let transactions = "SELECT count(DISTINCT xmin::text) FROM inbox_messages";
     assert_eq!(fleet.sandbox.number(transactions).await, 3);
-    let running = successor().start().await;
-    fleet.expect_in_order(&ids).await;
-    running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
