@@ -26,7 +26,7 @@ use crate::maintenance::migrate_boxed;
 
 type Building<Db> = BoxFuture<'static, Result<Inbox<Db>, BuildError>>;
 type Processing = BoxFuture<'static, Result<Outcome, ProcessError>>;
-type Migrating<'a> = BoxFuture<'a, Result<(), MigrationError>>;
+type Migrating<'a> = BoxFuture<'a, Result<Vec<String>, MigrationError>>;
 #[cfg(feature = "admin")]
 type Administering<'a> = BoxFuture<'a, Result<(), AdminError>>;
 

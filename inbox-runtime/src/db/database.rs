@@ -44,7 +44,7 @@ use super::worker::durability::{Replication, Server};
 /// use inbox_runtime::schema::MigrationError;
 /// use inbox_runtime::InboxDatabase;
 ///
-/// async fn set_up<Db: InboxDatabase>(pool: &sqlx::Pool<Db>) -> Result<(), MigrationError> {
+/// async fn set_up<Db: InboxDatabase>(pool: &sqlx::Pool<Db>) -> Result<Vec<String>, MigrationError> {
 ///     inbox_runtime::migrate(pool).await
 /// }
 /// ```
@@ -104,11 +104,11 @@ pub(crate) trait Storage:
     /// handlers have run.
     const SESSION_STATE: &'static str;
 
-    /// Creates or upgrades the tables. The caller has checked their names.
+    /// Creates or upgrades the tables, and returns warnings. The caller has checked their names.
     fn migrate(
         conn: &mut Self::Connection,
         tables: &Tables,
-    ) -> impl Future<Output = Result<(), MigrationError>> + Send;
+    ) -> impl Future<Output = Result<Vec<String>, MigrationError>> + Send;
 
     /// Returns a statement that creates a schema unless it exists, or `None` if this database has no schemas. The
     /// caller has checked the name.

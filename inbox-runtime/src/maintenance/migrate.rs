@@ -15,6 +15,9 @@ use crate::db::{InboxDatabase, MigrationError, migrations, without_statement_cac
 ///
 /// On PostgreSQL, it uses one transaction and leaves nothing on the session, so it also works through a pooler.
 ///
+/// On PostgreSQL, it logs a warning if it creates the tables although another schema has tables with their names. See
+/// [Schema and table names](crate::guide::tables#schema-and-table-names).
+///
 /// If the tables are up to date, or a later version has upgraded them, this changes nothing. On
 /// [Citus](crate::guide::citus), it also adds the triggers that force two-phase commit.
 ///
@@ -36,12 +39,14 @@ use crate::db::{InboxDatabase, MigrationError, migrations, without_statement_cac
 /// # Ok(()) }
 /// ```
 pub async fn migrate<Db: InboxDatabase>(pool: &Pool<Db>) -> Result<(), MigrationError> {
-    migrate_tables(pool, &Tables::default()).await
+    migrate_tables(pool, &Tables::default()).await.map(drop)
 }
 
 /// Creates or upgrades the inbox's tables under custom names. Otherwise, it works like [`migrate`].
 ///
 /// Pass the same [`Tables`] to [`InboxBuilder::tables`](crate::InboxBuilder::tables).
+///
+/// Returns the warnings that it has logged, for a program that has no log. Usually there are none.
 ///
 /// # Errors
 ///
@@ -63,7 +68,7 @@ pub async fn migrate<Db: InboxDatabase>(pool: &Pool<Db>) -> Result<(), Migration
 pub async fn migrate_tables<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
-) -> Result<(), MigrationError> {
+) -> Result<Vec<String>, MigrationError> {
     migrate_boxed(pool, tables).await
 }
 
@@ -109,13 +114,17 @@ pub fn migration_sql<Db: InboxDatabase>(tables: &Tables) -> Result<Vec<String>, 
 pub(crate) fn migrate_boxed<'a, Db: InboxDatabase>(
     pool: &'a Pool<Db>,
     tables: &'a Tables,
-) -> BoxFuture<'a, Result<(), MigrationError>> {
+) -> BoxFuture<'a, Result<Vec<String>, MigrationError>> {
     Box::pin(async move {
         check::<Db>(tables)?;
         let mut conn = pool.acquire().boxed().await?;
         // A migration's lock must not return to the pool after an error or a cancellation.
         conn.close_on_drop();
-        without_statement_cache(Db::migrate(&mut conn, tables)).await
+        let warnings = without_statement_cache(Db::migrate(&mut conn, tables)).await?;
+        for warning in &warnings {
+            tracing::warn!("{warning}");
+        }
+        Ok(warnings)
     })
 }
 

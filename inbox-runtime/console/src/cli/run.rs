@@ -58,7 +58,10 @@ pub(super) async fn run<Db: InboxDatabase>(
         }
         CliCommand::Migrate { .. } => {
             let pool = connect::<Db>(options).await?;
-            migrate_tables(&pool, &tables).await?;
+            let warnings = migrate_tables(&pool, &tables).await?;
+            for text in &warnings {
+                print_error(&format!("warning: {text}"));
+            }
             // The scripts for Citus are not numbered.
             let version = migration_sql::<Db>(&options.tables())?.len();
             output.print(&format!(
@@ -117,9 +120,7 @@ async fn check<Db: InboxDatabase>(output: &mut Output, options: &Options) -> Com
     }
     output.print(match can_start {
         true => "An inbox can start on this database. Brokers and handlers were not checked.",
-        false => {
-            "An inbox cannot start on this database. If tables are missing, run `inbox migrate`."
-        }
+        false => "An inbox cannot start on this database.",
     });
     Ok(can_start)
 }

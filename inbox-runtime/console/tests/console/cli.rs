@@ -524,3 +524,13 @@ async fn the_dashboard_is_read_only_and_local_only() {
         421
     );
 }
+
+#[tokio::test]
+async fn check_and_migrate_name_the_schema_that_already_has_the_tables() {
+    let sandbox = Postgres::fresh(2).await;
+    for (command, status) in [("check", 1), ("status", 2), ("migrate", 0)] {
+        let command = format!("{command} --schema messaging");
+        let output = inbox(&url_of(&sandbox), &command, status).await;
+        assert!(output.contains("exist in `public`"), "{output}");
+    }
+}

@@ -20,12 +20,12 @@ const WAIT: u64 = 60;
 pub(super) async fn migrate(
     conn: &mut MySqlConnection,
     tables: &Tables,
-) -> Result<(), MigrationError> {
+) -> Result<Vec<String>, MigrationError> {
     let database = resolve_database(conn, tables).await?;
     let database = database.ok_or(MigrationError::NoDatabase)?;
     let missing = pending::<MySql>(conn, FILES, tables, &database).await?;
     if missing.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let ledger = [&database, tables.name(TableKind::Migrations)]
         .map(MySql::quoted)
@@ -51,7 +51,7 @@ async fn migrate_locked(
     conn: &mut MySqlConnection,
     tables: &Tables,
     database: &str,
-) -> Result<(), MigrationError> {
+) -> Result<Vec<String>, MigrationError> {
     if let Some(name) = tables.schema_name() {
         run::<MySql>(conn, create_schema(name)).await?;
     }
@@ -64,7 +64,8 @@ async fn migrate_locked(
         let table = claims.to_owned();
         return Err(MigrationError::NoClaimsTable { table });
     }
-    apply::<MySql>(conn, FILES, tables, database).await?;
+    let warnings = apply::<MySql>(conn, FILES, tables, database).await?;
     // The pool may have turned autocommit off.
-    Ok(run::<MySql>(conn, "COMMIT").await?)
+    run::<MySql>(conn, "COMMIT").await?;
+    Ok(warnings)
 }

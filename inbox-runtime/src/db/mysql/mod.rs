@@ -49,7 +49,10 @@ impl Storage for MySql {
             FROM performance_schema.session_variables AS own JOIN performance_schema.global_variables AS shared
             ON shared.VARIABLE_NAME = own.VARIABLE_NAME AND shared.VARIABLE_VALUE <> own.VARIABLE_VALUE */";
 
-    async fn migrate(conn: &mut MySqlConnection, tables: &Tables) -> Result<(), MigrationError> {
+    async fn migrate(
+        conn: &mut MySqlConnection,
+        tables: &Tables,
+    ) -> Result<Vec<String>, MigrationError> {
         migrate::migrate(conn, tables).await
     }
 

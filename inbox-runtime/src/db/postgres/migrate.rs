@@ -23,7 +23,7 @@ const PLAIN_TABLES: &str = "SELECT set_config(name, 'off', true) FROM pg_setting
 pub(super) async fn migrate(
     conn: &mut PgConnection,
     tables: &Tables,
-) -> Result<(), MigrationError> {
+) -> Result<Vec<String>, MigrationError> {
     let mut tx = conn.begin_with(BEGIN_TO_READ).await?;
     let configured_schema = tables.schema_name();
     let schema = resolve_schema(&mut tx, tables).await?;
@@ -39,12 +39,13 @@ pub(super) async fn migrate(
         None => {}
     }
     let missing = pending::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
+    let mut warnings = Vec::new();
     if !missing.is_empty() {
         run::<Postgres>(&mut tx, LOCK).await?;
         if let Some(name) = configured_schema {
             run::<Postgres>(&mut tx, create_schema(name)).await?;
         }
-        apply::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
+        warnings = apply::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
     }
     if let Some(layout) = layout {
         let two_phase = (!missing.is_empty() || !layout.forces_two_phase).then_some(TWO_PHASE);
@@ -54,7 +55,8 @@ pub(super) async fn migrate(
             run::<Postgres>(&mut tx, script(file, &tables)).await?;
         }
     }
-    Ok(tx.commit().await?)
+    tx.commit().await?;
+    Ok(warnings)
 }
 
 /// Avoids `CREATE SCHEMA IF NOT EXISTS`, which needs a privilege on the database even if the schema exists.

@@ -72,7 +72,10 @@ impl Storage for Postgres {
         UNION SELECT concat('temporary table ', relname) FROM pg_class WHERE relnamespace = pg_my_temp_schema()
         UNION SELECT 'an advisory lock' FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"#;
 
-    async fn migrate(conn: &mut PgConnection, tables: &Tables) -> Result<(), MigrationError> {
+    async fn migrate(
+        conn: &mut PgConnection,
+        tables: &Tables,
+    ) -> Result<Vec<String>, MigrationError> {
         migrate::migrate(conn, tables).await
     }
 

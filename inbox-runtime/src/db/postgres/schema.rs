@@ -59,6 +59,17 @@ const INDEXES: &str = "
     WHERE indrelid = $1::oid ORDER BY relname, part";
 
 impl Catalog for Postgres {
+    async fn other_schemas(
+        conn: &mut PgConnection,
+        schema: &str,
+        names: &[&str],
+    ) -> sqlx::Result<Vec<String>> {
+        let select = "SELECT DISTINCT schemaname::text FROM pg_tables \
+            WHERE schemaname <> $1 AND tablename = ANY ($2) ORDER BY 1";
+        let select = sqlx::query_scalar(select).bind(schema).bind(names);
+        select.persistent(false).fetch_all(conn).await
+    }
+
     async fn describe(
         conn: &mut PgConnection,
         schema: &str,

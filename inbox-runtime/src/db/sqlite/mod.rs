@@ -36,7 +36,10 @@ impl Storage for Sqlite {
         UNION ALL SELECT 'ignore_check_constraints' FROM pragma_ignore_check_constraints WHERE ignore_check_constraints
         UNION ALL SELECT 'locking_mode = exclusive' FROM pragma_locking_mode WHERE locking_mode = 'exclusive'";
 
-    async fn migrate(conn: &mut SqliteConnection, tables: &Tables) -> Result<(), MigrationError> {
+    async fn migrate(
+        conn: &mut SqliteConnection,
+        tables: &Tables,
+    ) -> Result<Vec<String>, MigrationError> {
         if let Some(schema) = tables.schema_name() {
             return Err(MigrationError::NoSchemas {
                 database: <Self as sqlx::Database>::NAME,
@@ -45,11 +48,12 @@ impl Storage for Sqlite {
         }
         let missing = pending::<Self>(conn, FILES, tables, "main").await?;
         if missing.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let mut tx = conn.begin_with("BEGIN IMMEDIATE").await?;
-        apply::<Self>(&mut tx, FILES, tables, "main").await?;
-        Ok(tx.commit().await?)
+        let warnings = apply::<Self>(&mut tx, FILES, tables, "main").await?;
+        tx.commit().await?;
+        Ok(warnings)
     }
 
     async fn inspect(

@@ -48,12 +48,7 @@ impl Finding {
 
     /// Warns about objects whose writes do not commit together with the claim, if there are any.
     pub(in crate::db) fn commits_elsewhere(kind: &str, names: &[String]) -> Option<Self> {
-        const MAX_NAMES: usize = 20;
-        let mut listed = names[..names.len().min(MAX_NAMES)].join(", ");
-        if names.len() > MAX_NAMES {
-            listed += &format!(" and {} more", names.len() - MAX_NAMES);
-        }
-        (!names.is_empty()).then(|| {
+        some_of(names).map(|listed| {
             Self::warning(format!(
                 "the pool can write to {kind} ({listed}): a handler's writes to them do not commit together with \
                  its claim, so they can be repeated or lost; keep handlers from writing to them, or make those \
@@ -92,6 +87,16 @@ impl Finding {
             text: text.into(),
         }
     }
+}
+
+/// Lists the first of `names`, or returns `None` if there are none.
+pub(super) fn some_of(names: &[String]) -> Option<String> {
+    const MAX_NAMES: usize = 20;
+    let mut listed = names[..names.len().min(MAX_NAMES)].join(", ");
+    if names.len() > MAX_NAMES {
+        listed += &format!(" and {} more", names.len() - MAX_NAMES);
+    }
+    (!names.is_empty()).then_some(listed)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

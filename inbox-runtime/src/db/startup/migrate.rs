@@ -8,7 +8,7 @@
 
 use inbox_core::schema::{TableKind, Tables};
 
-use super::schema::Catalog;
+use super::schema::{Catalog, advise_on_other_schemas};
 use super::version::{MIGRATIONS, VERSION, too_new, unmet_version};
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{all_rows, run};
@@ -149,18 +149,26 @@ pub(in crate::db) async fn pending<Db: Catalog>(
     Ok(all)
 }
 
-/// Applies the [`pending`] migrations. The caller holds a lock that excludes other processes.
+/// Applies the [`pending`] migrations, and returns warnings. The caller holds a lock that excludes other processes.
 pub(in crate::db) async fn apply<Db: Catalog>(
     conn: &mut Db::Connection,
     files: Files,
     tables: &Tables,
     schema: &str,
-) -> Result<(), MigrationError> {
+) -> Result<Vec<String>, MigrationError> {
+    let mut warnings = Vec::new();
     for (version, sql) in pending::<Db>(conn, files, tables, schema).await? {
         let applied = run::<Db>(conn, sql).await;
         applied.map_err(|source| MigrationError::Failed { version, source })?;
+        if version == 1 {
+            let names = Vec::from_iter(TableKind::ALL.iter().map(|&it| tables.name(it)));
+            let advice = advise_on_other_schemas::<Db>(conn, schema, &names).await?;
+            warnings.extend(advice.map(|advice| {
+                format!("created empty tables in the schema `{schema}`, {advice}, or messages can be applied twice")
+            }));
+        }
     }
-    Ok(())
+    Ok(warnings)
 }
 
 fn replace_words(sql: &str, replacement: impl Fn(&str) -> Option<String>) -> String {

@@ -43,6 +43,8 @@ mod pausing;
 #[cfg(feature = "servers")]
 mod rate_limit;
 mod retention;
+#[cfg(feature = "servers")]
+mod schemas;
 mod settings;
 #[cfg(feature = "servers")]
 mod startup;

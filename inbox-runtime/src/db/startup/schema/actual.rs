@@ -13,6 +13,15 @@ pub(crate) trait Catalog: Dialect {
         name: &str,
     ) -> impl Future<Output = sqlx::Result<Option<Result<Table, String>>>> + Send;
 
+    /// Returns the schemas other than `schema` that have a table with one of these names. Only PostgreSQL looks.
+    fn other_schemas(
+        _conn: &mut Self::Connection,
+        _schema: &str,
+        _names: &[&str],
+    ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send {
+        std::future::ready(Ok(Vec::new()))
+    }
+
     /// Returns `true` if the column's type stores all such content unchanged.
     fn holds(column: &Column, content: Content) -> bool;
 

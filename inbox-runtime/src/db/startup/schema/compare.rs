@@ -4,10 +4,11 @@ use inbox_core::schema::{TableKind, Tables};
 
 use super::actual::{Catalog, Column, Index, Table, bare};
 use super::expected::{Content, ExpectedTable, Filled, expected_tables};
-use crate::db::startup::inspect::Finding;
+use crate::db::driver::dialect::list;
+use crate::db::startup::inspect::{Finding, some_of};
 use crate::db::startup::version::{VERSION, too_new, unmet_version};
 
-const RUN_MIGRATIONS: &str = "run `inbox_runtime::migrate(&pool)` or add `.migrate_on_start()`";
+const RUN_MIGRATIONS: &str = "run `inbox migrate` or add `.migrate_on_start()`";
 
 pub(crate) async fn check_tables<Db: Catalog>(
     conn: &mut Db::Connection,
@@ -21,7 +22,7 @@ pub(crate) async fn check_tables<Db: Catalog>(
         let sentence = |end: String| format!("the table {:?} {end}", expected.name);
         let problems = match Db::describe(conn, schema, expected.name).await? {
             None => {
-                missing.push(format!("{:?}", expected.name));
+                missing.push(expected.name);
                 continue;
             }
             Some(Err(kind)) => vec![format!(
@@ -58,18 +59,40 @@ pub(crate) async fn check_tables<Db: Catalog>(
             }
         }
     }
-    let missing = match &*missing {
+    let symptom = match &*missing {
         [] => return Ok(findings),
-        [one] => format!("the table {one} does not exist"),
-        several => format!("the tables {} do not exist", several.join(", ")),
+        [one] => format!("the table {one:?} does not exist"),
+        several => format!(
+            "the tables {} do not exist",
+            list(several, |it| format!("{it:?}"))
+        ),
     };
-    findings.insert(
-        0,
-        Finding::problem(format!(
-            "{missing}; if this is the right database, {RUN_MIGRATIONS}"
-        )),
-    );
+    let text = match advise_on_other_schemas::<Db>(conn, schema, &missing).await? {
+        Some(advice) => format!(
+            "{symptom} in the schema `{schema}`, {advice}. Only for a new inbox, {RUN_MIGRATIONS}"
+        ),
+        None => format!("{symptom}; if this is the right database, {RUN_MIGRATIONS}"),
+    };
+    findings.insert(0, Finding::problem(text));
     Ok(findings)
+}
+
+/// Returns a clause that names the other schemas with these tables, if there are any.
+///
+/// This is never a reason to refuse, because a schema for each test or tenant is correct.
+pub(in crate::db) async fn advise_on_other_schemas<Db: Catalog>(
+    conn: &mut Db::Connection,
+    schema: &str,
+    names: &[&str],
+) -> sqlx::Result<Option<String>> {
+    let others = Db::other_schemas(conn, schema, names).await?;
+    let quoted = Vec::from_iter(others.iter().map(|it| format!("`{it}`")));
+    Ok(some_of(&quoted).map(|others| {
+        format!(
+            "but tables with the same names exist in {others}. If those are this inbox's, select them or move them, as \
+             the guide describes in \"Schema and table names\""
+        )
+    }))
 }
 
 fn problems<Db: Catalog>(expected: &ExpectedTable<'_>, table: &Table) -> Vec<String> {
