@@ -113,10 +113,11 @@ fn compare(
     }
     let name = name.as_str();
     Err(format!(
-        "the relay sends to `{name}`, but the outbox belongs to {}, so messages could reach the wrong broker; correct \
-         the address if it is wrong. Only a service that has never used these tables may get its own with \
-         `.tables(..)`, because claims and unsent messages stay behind. If the broker has moved, run: inbox outbox \
-         accept-broker '{name}'{cli_options}",
+        "the relay sends to `{name}`, but the outbox belongs to {}, so messages could reach the wrong broker. Which is \
+         true?\n  \
+         The address is wrong: correct it\n  \
+         This is another service, which has never used these tables: give it its own with `.tables(..)`\n  \
+         The broker has moved: run\n    inbox outbox accept-broker '{name}'{cli_options}",
         list(accepted.iter().map(String::as_str))
     ))
 }

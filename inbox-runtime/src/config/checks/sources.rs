@@ -161,10 +161,11 @@ fn check_id_spaces<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<St
             && !is_declared
         {
             problems.push(format!(
-                "the messages of several sources ({}) all go to {}; if a handler is not meant for all of them, name \
-                 its own, as in `from = {first:?}`. For a consumer that reads several, declare whether equal ids \
-                 identify the same message (`.shared_id_space({names:?})`) or not (`SourceConfig::id_scope` for each, \
-                 except for a local source or one whose messages were already processed without a scope)",
+                "the messages of several sources ({}) all go to {}, so their ids could be confused. Which is true?\n  \
+                 A handler is meant for only one of them: name it, as in `from = {first:?}`\n  \
+                 Equal ids mean the same message: call `.shared_id_space({names:?})`\n  \
+                 The ids are unrelated: call `SourceConfig::id_scope` on each source, except a local one, or one that \
+                 has already run without a scope",
                 list(names.iter().copied()),
                 list(consumers.into_iter()),
             ));
