@@ -353,7 +353,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
                 });
                 let (batch, last) = writing.await?;
                 report.moved += batch.moved;
-                report.left.extend(batch.left);
+                report.left += batch.left;
                 next = last;
                 tokio::time::sleep(BATCH_PAUSE).await;
             }

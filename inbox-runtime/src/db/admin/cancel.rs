@@ -103,14 +103,10 @@ impl<Db: Storing> StoredRows<'_, Db> {
         self.lock_order(consumer).await?;
         // Since it was read, the row may have ended and been reused for a rerun, or for another message with its id.
         let select = Query::<Db>::new(format!(
-            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 \
-             AND consumer_name = $3 {}",
+            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 {}",
             Db::FOR_UPDATE
         ));
-        let select = select
-            .integer(id)
-            .bytes(&message.envelope.payload)
-            .id(consumer.as_str());
+        let select = select.integer(id).bytes(&message.envelope.payload);
         let Some(row) = select.uncached().optional(self.conn).await? else {
             return Ok(false);
         };

@@ -10,7 +10,6 @@ use crate::db::database::Storing;
 use crate::db::driver::dialect::has_id;
 use crate::db::driver::query::Query;
 use crate::db::tables::stored::rows::StoredRows;
-use crate::db::values::row_id::WaitingId;
 use crate::db::values::status::MessageStatus::Processing;
 use crate::db::values::status::{IS_CLAIMED, IS_WAITING};
 
@@ -98,7 +97,7 @@ impl fmt::Display for Reassignment {
 ///
 /// ```
 /// # fn example(report: inbox_runtime::admin::ReassignReport) {
-/// println!("{} moved, {} left", report.moved, report.left.len());
+/// println!("{} moved, {} left", report.moved, report.left);
 /// # }
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -106,18 +105,17 @@ impl fmt::Display for Reassignment {
 pub struct ReassignReport {
     /// The number of messages that were moved.
     pub moved: u64,
-    /// The messages that were left, because they have no id yet, and the new source would give them another one.
+    /// The number of messages that were left, because they have no id yet, and the new source would give them another one.
     ///
     /// Finish them with a version that still has their handler, or [dead-letter](crate::admin::Messages::dead_letter)
     /// them.
-    pub left: Vec<WaitingId>,
+    pub left: u64,
     /// The number of messages that were not examined, because a running or a killed process holds their leases.
     pub leased: u64,
 }
 
 impl fmt::Display for ReassignReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const MAX_SHOWN: usize = 20;
         write!(f, "{} reassigned", self.moved)?;
         if self.leased > 0 {
             write!(
@@ -126,19 +124,13 @@ impl fmt::Display for ReassignReport {
                 self.leased
             )?;
         }
-        if self.left.is_empty() {
-            return Ok(());
-        }
-        let ids = self.left.iter().take(MAX_SHOWN).map(|id| format!(" {id}"));
-        write!(
-            f,
-            "; {} left, because the new source would give them other ids; start a version that has the old source, \
-             or run `inbox waiting dead-letter{}`",
-            self.left.len(),
-            String::from_iter(ids),
-        )?;
-        if self.left.len() > MAX_SHOWN {
-            f.write_str(", and repeat this command for the next ids")?;
+        if self.left > 0 {
+            write!(
+                f,
+                "; {} left, because they have no id yet, and the new source would give them another one, so start a \
+                 version that has the old source, or dead-letter them",
+                self.left
+            )?;
         }
         Ok(())
     }
@@ -179,7 +171,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             let id = *last.insert(row.integer(0)?);
             match has_same_ids || row.optional_text(1)?.is_some() {
                 true => moved.push(id),
-                false => report.left.push(WaitingId(id)),
+                false => report.left += 1,
             }
         }
         report.moved = moved.len() as u64;

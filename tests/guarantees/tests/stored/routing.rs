@@ -312,7 +312,7 @@ on_each_database_tiered!(
         let change = Reassignment::new("billing", "orders").to_source("us");
         let messages = fleet.sandbox.admin().await.messages();
         let report = messages.reassign(&change).await.unwrap();
-        assert_eq!((report.moved, report.left.len(), report.leased), (1, 1, 1));
+        assert_eq!((report.moved, report.left, report.leased), (1, 1, 1));
         let moved = "SELECT message_id FROM inbox_messages WHERE source = 'us'";
         assert_eq!(fleet.sandbox.texts(moved).await, ["b-1"]);
     }
