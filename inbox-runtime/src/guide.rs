@@ -48,6 +48,10 @@ pub mod other_drivers {}
 pub mod sources {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/repairing-ids.md")]
+pub mod repairing_ids {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/producers.md")]
 pub mod producers {}
 

@@ -5,14 +5,23 @@ use std::time::{Duration, SystemTime};
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
-    Admin, AdminError, Filter, Operator, OutboxSize, Progress, Reassignment, RerunRequest,
-    ResendReport, Role,
+    Admin, AdminError, DeadLetterReason, Filter, Operator, OutboxSize, Progress, Reassignment,
+    RerunRequest, ResendReport, Role,
 };
 
 use super::format::{self, plural};
 use super::outcome::{Outcome, total};
-use super::rows::{FORGETTING, RowAction, against_forcing};
+use super::rows::{FORGETTING, RowAction, force_risks};
 use crate::format::list;
+
+const COPIES_IGNORED: &str = "Later copies are ignored, even if you fix the handler and have the message resent. To let \
+    them run, discard with `--forget`.";
+const EVENTS_LOST: &str = "Some of these have another message's id. Each that is a separate event, and not a retry, is lost.";
+const CLAIMS_EXPIRED: &str = "If a copy of one of these was processed longer ago than the retention period, it is applied again.";
+const RETRIES_RUN: &str = "A message whose id is taken gets its id read again. Some may be the producer's retries of \
+    events that already ran. Unless you have followed \"Repairing a wrong id\" in the guide, those run a second time, with \
+    their external calls.";
+const STILL_TAKEN: &str = "If the source has `retries_vary`, a message whose id is still taken is dropped, so correct the id first.";
 
 #[derive(Debug)]
 pub(super) enum Action {
@@ -96,17 +105,38 @@ impl Action {
         if let Some(consumers) = self.affected_consumers(admin).await? {
             confirmation.text += &format!(", affecting {consumers}");
         }
-        match self {
-            Self::ForceReplayAll(filter) if filter.names_cause() => {
-                confirmation.text += ". If the id or the consumer has changed since, a dead letter that is only a \
-                    retry of an applied message runs again, and a retry of a begun one repeats its calls";
-            }
-            Self::Rows(RowAction::ForceReplay { .. }, ids) => {
-                confirmation.text += &against_forcing(admin, ids).await?;
-            }
-            _ => {}
-        }
         Ok(Some(confirmation))
+    }
+
+    /// Returns what can go wrong, as paragraphs for the confirmation prompt.
+    pub(super) async fn warnings<Db: InboxDatabase>(
+        &self,
+        admin: &Admin<Db>,
+    ) -> Result<Vec<String>, AdminError> {
+        use DeadLetterReason::{Blocked, Collision};
+        let has_taken_ids = async |filter| {
+            let causes = admin.dead_letters().causes(filter).await;
+            causes.map(|all| {
+                all.iter()
+                    .any(|it| matches!(it.reason, Collision | Blocked))
+            })
+        };
+        let warnings: &[_] = match self {
+            Self::Rows(RowAction::ForceReplay { .. }, ids) => return force_risks(admin, ids).await,
+            Self::DiscardAll(filter) if has_taken_ids(filter).await? => {
+                &[EVENTS_LOST, COPIES_IGNORED]
+            }
+            Self::DiscardAll(_) | Self::Rows(RowAction::Discard, _) => &[COPIES_IGNORED],
+            Self::ForgetAll(filter) if has_taken_ids(filter).await? => &[EVENTS_LOST],
+            Self::ForceReplayAll(filter) if !filter.names_cause() => &[CLAIMS_EXPIRED],
+            // The purge keeps the claims that these would meet.
+            Self::ForceReplayAll(filter) if has_taken_ids(filter).await? => {
+                &[RETRIES_RUN, STILL_TAKEN]
+            }
+            Self::ForceReplayAll(_) => &[CLAIMS_EXPIRED, RETRIES_RUN, STILL_TAKEN],
+            _ => &[],
+        };
+        Ok(Vec::from_iter(warnings.iter().map(ToString::to_string)))
     }
 
     async fn describe<Db: InboxDatabase>(
@@ -134,10 +164,7 @@ impl Action {
                  that holds a source to keep its order"
             ),
             Self::ReplayAll(filter) => format!("replay {}", letters(filter).await?),
-            Self::ForceReplayAll(filter) => format!(
-                "replay {} although claims may have expired, which may apply messages twice",
-                letters(filter).await?
-            ),
+            Self::ForceReplayAll(filter) => format!("force a replay of {}", letters(filter).await?),
             Self::DiscardAll(filter) => format!("permanently delete {}", letters(filter).await?),
             Self::ForgetAll(filter) => {
                 format!(
@@ -418,7 +445,9 @@ async fn describe_letters<Db: InboxDatabase>(
 ) -> Result<String, AdminError> {
     let mut shown = filter.clone();
     if let Some(text) = admin.dead_letters().cause_text(filter).await? {
-        shown = shown.cause(format!("{text:.200}"));
+        // The rest is advice, or detail.
+        let first = text.split("; ").next().unwrap_or_default();
+        shown = shown.cause(format!("{first:.200}"));
     }
     Ok(format!("{count} dead letter{} ({shown})", plural(count)))
 }

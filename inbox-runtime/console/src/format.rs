@@ -36,6 +36,13 @@ pub(super) fn lines(text: &str) -> String {
     Vec::from_iter(text.split('\n').map(line)).join("\n")
 }
 
+/// Lists the first few ids.
+pub(super) fn ids(ids: &[i64]) -> String {
+    const MAX_SHOWN: usize = 10;
+    let shown = Vec::from_iter(ids.iter().take(MAX_SHOWN).map(i64::to_string));
+    shown.join(", ") + if ids.len() > MAX_SHOWN { ", ..." } else { "" }
+}
+
 /// Decompresses a payload, then shows JSON indented, text unchanged and anything else as hex.
 pub(super) fn payload(envelope: &Envelope) -> String {
     let bytes = envelope

@@ -1,17 +1,20 @@
 //! The result of an action.
 
-use inbox_runtime::admin::{BulkReport, ReplayOutcome};
+use std::collections::BTreeMap;
 
-/// The maximum number of errors shown for a bulk action.
-pub(super) const MAX_ERRORS_SHOWN: usize = 10;
+use inbox_runtime::admin::{BulkReport, ReplayOutcome};
+use serde::Serializer;
+
+use super::format;
 
 #[derive(serde::Serialize)]
 pub(super) struct Outcome {
     #[serde(rename = "result")]
     pub(super) text: String,
     pub(super) changed: u64,
-    /// One error for each entry that a bulk action could not change.
-    pub(super) errors: Vec<String>,
+    /// The id and the error of each entry that a bulk action could not change.
+    #[serde(serialize_with = "without_ids")]
+    pub(super) errors: Vec<(i64, String)>,
 }
 
 impl Outcome {
@@ -22,6 +25,26 @@ impl Outcome {
             errors: Vec::new(),
         }
     }
+
+    /// Returns the first error of each kind, with the count and some ids of its kind.
+    pub(super) fn error_summary(&self) -> Vec<String> {
+        let mut kinds = BTreeMap::new();
+        for (id, error) in &self.errors {
+            // The first clause says what happened, and only its numbers depend on the entry.
+            let cause = error.split("; ").next().unwrap_or_default();
+            let kind = kinds.entry(cause.replace(char::is_numeric, ""));
+            kind.or_insert((error, Vec::new())).1.push(*id);
+        }
+        let summarize = |(error, ids): (&String, Vec<i64>)| match ids.len() {
+            1 => error.clone(),
+            n => format!("{n} failed like this one ({}): {error}", format::ids(&ids)),
+        };
+        kinds.into_values().map(summarize).collect()
+    }
+}
+
+fn without_ids<S: Serializer>(errors: &[(i64, String)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(errors.iter().map(|(_, error)| error))
 }
 
 impl From<ReplayOutcome> for Outcome {
@@ -41,7 +64,7 @@ impl From<BulkReport> for Outcome {
             errors: report
                 .errors
                 .iter()
-                .map(|(_, error)| error.to_string())
+                .map(|(id, error)| ((*id).into(), error.to_string()))
                 .collect(),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Each row has its own transaction and audit entry, so one that is gone does not stop the others. No ids select no rows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use inbox_runtime::InboxDatabase;
@@ -50,9 +50,7 @@ impl RowAction {
         let all = Vec::from_iter(ids.iter().map(i64::to_string)).join(", ");
         Ok(Some(match self {
             Self::Replay | Self::Resume | Self::RetryOutbox => return Ok(None),
-            Self::ForceReplay { .. } => format!(
-                "replay dead letter{s} {all} although {its} message{s} may have been processed, which may apply {it} twice"
-            ),
+            Self::ForceReplay { .. } => format!("force a replay of dead letter{s} {all}"),
             Self::Discard => {
                 format!("permanently delete dead letter{s} {all} and {its} message{s}")
             }
@@ -138,20 +136,20 @@ impl RowAction {
                 Err(
                     error @ (AdminError::DeadLetterNotFound { .. } | AdminError::Erased { .. }),
                 ) => {
-                    errors.push(error.to_string());
+                    errors.push((id, error.to_string()));
                 }
                 Err(error) if error.concerns_one_entry() => {
-                    errors.push(error.to_string());
+                    errors.push((id, error.to_string()));
                     left.push(id);
                 }
                 Err(error) if changed == 0 => return Err(error),
                 Err(error) => {
                     left.extend(&ids[done..]);
-                    errors.push(format!("id {id}: {}", with_causes(&error)));
+                    errors.push((id, format!("id {id}: {}", with_causes(&error))));
                     errors.extend(
                         ids[done + 1..]
                             .iter()
-                            .map(|id| format!("id {id} was not attempted")),
+                            .map(|&id| (id, format!("id {id} was not attempted"))),
                     );
                     break;
                 }
@@ -205,7 +203,7 @@ impl RowAction {
                     };
                     outcome
                         .errors
-                        .push(format!("Message {id} was not retried. {why}"));
+                        .push((id, format!("Message {id} was not retried. {why}")));
                 }
                 Ok(outcome)
             }
@@ -218,27 +216,20 @@ impl RowAction {
     }
 }
 
-/// Returns a sentence for the prompt if one of the dead letters is closed, or has a better way out than force.
-pub(super) async fn against_forcing<Db: InboxDatabase>(
+/// Returns the risks of forcing these dead letters, each once.
+pub(super) async fn force_risks<Db: InboxDatabase>(
     admin: &Admin<Db>,
     ids: &BTreeSet<i64>,
-) -> Result<String, AdminError> {
-    let letters = admin.dead_letters();
+) -> Result<Vec<String>, AdminError> {
+    let (letters, mut risks) = (admin.dead_letters(), BTreeMap::<_, Vec<_>>::new());
     for &id in ids {
-        let Some(entry) = unless_gone(letters.entry(id).await, ids)? else {
-            continue;
-        };
-        if !entry.is_open() {
-            return Ok(format!(
-                ". Dead letter {id} was already replayed or discarded"
-            ));
-        }
-        let check = letters.check_replay(&entry).await?;
-        if let (Some(obstacle), false) = (check.obstacle, check.can_force) {
-            return Ok(format!(". Forcing {id} is not advised: {obstacle}"));
+        if let Some(entry) = unless_gone(letters.entry(id).await, ids)? {
+            let risk = letters.check_replay(&entry).await?.force_risk;
+            risks.entry(risk).or_default().push(id);
         }
     }
-    Ok(String::new())
+    let name = |(risk, ids): (_, Vec<_>)| format!("Dead letter {}: {risk}", format::ids(&ids));
+    Ok(risks.into_iter().map(name).collect())
 }
 
 /// Lets a prompt ignore one of several rows that is gone. The action then reports it.

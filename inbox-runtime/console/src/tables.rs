@@ -478,8 +478,17 @@ pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -
     Table::new("Dead letter", "", [row]).without_empty("tenant")
 }
 
-/// Returns the paragraphs that say how to resolve an open dead letter.
+/// Returns the paragraphs that say how to resolve a dead letter. If it has cases, those follow.
 pub(super) fn advice(entry: &DeadLetterEntry, check: &ReplayCheck) -> Vec<String> {
+    if !entry.is_open() {
+        return Vec::new();
+    }
+    if !check.cases.is_empty() {
+        let id = format::line(entry.message_id.as_deref().unwrap_or_default());
+        return vec![format!(
+            "Another message has the id \"{id}\". Nothing is lost. Which of these is true?"
+        )];
+    }
     let obstacle = check.obstacle.as_ref();
     let obstacle = obstacle.map(|why| format!("Replay: {}.", format::line(why)));
     Vec::from_iter(remedy(entry).map(str::to_owned).into_iter().chain(obstacle))
@@ -510,7 +519,7 @@ fn remedy(entry: &DeadLetterEntry) -> Option<&'static str> {
         }
         R::InvalidCreatedAt => {
             "Fix the handler's `created_at` option and replay the message, or resend it with a valid time and discard \
-             this dead letter. A forced replay runs it without a time, so a corrected copy may be applied as well."
+             this dead letter."
         }
         R::Canceled => "Replay the message to run it now, or discard it.",
         _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",

@@ -97,8 +97,8 @@ pub enum AdminError {
     },
     /// The dead letter's message was or may have been processed, so a replay could apply it twice.
     #[error(
-        "dead letter {id} (`{reason}`) needs a forced replay, because {explanation}; check the data, and either \
-         discard it or run `inbox dead-letters replay {id} --force` (in code, `force_replay`)"
+        "dead letter {id} (`{reason}`) needs a forced replay, because {explanation}; if your data shows that it has had \
+         no effect, run `{command}`"
     )]
     NeedsForce {
         /// The id of the dead letter.
@@ -107,22 +107,29 @@ pub enum AdminError {
         reason: super::DeadLetterReason,
         /// Why a replay is not safe.
         explanation: &'static str,
+        /// The weakest command of the CLI that accepts this risk. In code, `--all --force` is
+        /// [`force_replay_all`](super::DeadLetters::force_replay_all), and `ID --force` is
+        /// [`force_replay`](super::DeadLetters::force_replay).
+        command: String,
     },
-    /// The dead letter's id belongs to another message, of which it may be a mere retry.
-    #[error("dead letter {id} (`{reason}`) cannot be replayed this way, because {advice}")]
+    /// The dead letter's id belongs to another message. [`ReplayCheck::cases`](super::ReplayCheck::cases) has the ways
+    /// to resolve it.
+    #[error(
+        "dead letter {id} (`{reason}`) cannot be replayed, because {explanation}; to see what you can do, run \
+         `inbox dead-letters show {id}`"
+    )]
     IdTaken {
         /// The id of the dead letter.
         id: i64,
         /// The [reason](super::DeadLetterEntry::reason) why the message was dead-lettered.
         reason: super::DeadLetterReason,
-        /// What to check, and the commands that lead out.
-        advice: String,
+        /// Why this replay is not safe.
+        explanation: &'static str,
     },
     /// Another open dead letter has the same consumer and message id. Only one of them can be processed.
     #[error(
-        "dead letter {id} cannot be replayed: dead letter {other} is open with the same consumer and message id; \
-         discard a mere copy or, if the id is not unique, correct its place and follow the advice of \
-         `inbox dead-letters show {}`",
+        "dead letter {id} cannot be replayed, because dead letter {other} has the same message id; to see what you can \
+         do, run `inbox dead-letters show {}`",
         id.max(other)
     )]
     Conflict {

@@ -8,7 +8,7 @@ use crate::db::{BlockingSession, ConsumerRow, InboxDatabase, WaitingDetails, Wai
 use crate::observe::{Alert, AlertDetail, AlertKind};
 use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::{Facts, Overdue};
-use crate::wording::{excerpt, span};
+use crate::wording::{excerpt, shell_word, span};
 
 /// The age at which a transaction's snapshot is worth naming, unless a consumer's threshold is lower.
 const OLD_SNAPSHOT: Duration = Duration::from_mins(1);
@@ -113,10 +113,9 @@ fn describe_row(
     is_locked: bool,
 ) -> (String, Option<String>) {
     let (entry, id) = (&message.entry, message.entry.id);
-    let is_local = message.source == entry.consumer
-        && records
-            .iter()
-            .any(|it| it.name == entry.consumer && it.local_rule().is_some());
+    let is_local = records
+        .iter()
+        .any(|it| it.is_local_source(&entry.consumer, &message.source));
     let (state, remedy) = match (&entry.failure, entry.state) {
         _ if let Some((state, remedy)) = unmatched(message, running, is_local) => (state, Some(remedy)),
         (_, WaitingState::Queued) => (
@@ -217,14 +216,4 @@ fn unmatched(
         shell_word(source)
     );
     Some((what, remedy))
-}
-
-/// Quotes text for a command that an operator will paste. A type comes from the producer, and can contain anything.
-fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.:/".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
 }

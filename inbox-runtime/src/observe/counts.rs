@@ -15,6 +15,7 @@ use super::held::HeldMessages;
 use super::ignored::IgnoredTypes;
 use super::metrics::Meters;
 use super::throttle::Throttle;
+use crate::db::DeadLetterReason;
 
 /// The number of consecutive unknown commits that raises an alert.
 const ALERT_THRESHOLD: u32 = 10;
@@ -240,11 +241,16 @@ impl Counters {
         self.update_failing(STREAK_LIFETIME);
     }
 
-    /// Records why a message was dead-lettered. If it `has_failed_before`, it is already among the failed messages.
-    pub(crate) fn record_dead_letter(&self, error: &str, has_failed_before: bool) {
+    /// Records why a message was dead-lettered.
+    pub(crate) fn record_dead_letter(&self, reason: DeadLetterReason, error: &str) {
         self.activity.record_error(error);
-        if !has_failed_before {
-            self.failures.record_failed_message();
+        match reason {
+            // A taken id says nothing about the handler. The alert for dead letters reports these.
+            DeadLetterReason::Collision => return self.count(Event::Collision),
+            DeadLetterReason::Blocked => return,
+            // Its first attempt has put it among the failed messages.
+            DeadLetterReason::AttemptsExhausted => {}
+            _ => self.failures.record_failed_message(),
         }
         self.failures.end_streak();
         self.update_failing(DEAD_LETTER_LIFETIME);

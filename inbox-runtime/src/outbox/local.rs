@@ -26,7 +26,7 @@ use crate::db::{
 };
 use crate::log_limit::log_limited;
 use crate::observe::{Counters, Event};
-use crate::process::{Invalid, LATE, LOCAL_COLLISION, Registered, log_dead_letter, takes_type};
+use crate::process::{Invalid, LATE, Registered, TakenBy, log_dead_letter, takes_type};
 
 /// A message that ended without a row, so that no worker will count it.
 pub(crate) struct Unstored {
@@ -50,10 +50,7 @@ impl Unstored {
         let Some((reason, failure)) = self.dead_letter else {
             return counters.count(Event::Duplicate);
         };
-        if reason == DeadLetterReason::Collision {
-            counters.count(Event::Collision);
-        }
-        counters.record_dead_letter(failure.as_str(), false);
+        counters.record_dead_letter(reason, failure.as_str());
         counters.count(Event::DeadLetter);
     }
 }
@@ -309,23 +306,27 @@ async fn store<Db: InboxDatabase>(
     for (&(local, key), outcome) in batch.iter().zip(outcomes) {
         let (reason, text) = match outcome {
             StoreOutcome::Stored => continue,
-            StoreOutcome::Late => (DeadLetterReason::Late, LATE),
-            StoreOutcome::Known(copy) if copy.difference.is_none() => {
-                if copy.is_dead {
-                    let letters = session.dead_letters();
-                    letters
-                        .take_copy(key, consumer, local.content, false)
-                        .await?;
+            StoreOutcome::Late => (DeadLetterReason::Late, FailureText::new(LATE)),
+            StoreOutcome::Known(copy) => match (copy.is_dead, copy.difference) {
+                (true, Some(how)) => (
+                    DeadLetterReason::Blocked,
+                    TakenBy::DeadLetter(how).explain(),
+                ),
+                (false, Some(how)) => {
+                    (DeadLetterReason::Collision, TakenBy::Message(how).explain())
                 }
-                unstored.push(local.unstored(None));
-                continue;
-            }
-            StoreOutcome::Known(copy) if copy.is_dead => {
-                (DeadLetterReason::Blocked, LOCAL_COLLISION)
-            }
-            StoreOutcome::Known(_) => (DeadLetterReason::Collision, LOCAL_COLLISION),
+                (is_dead, None) => {
+                    if is_dead {
+                        let letters = session.dead_letters();
+                        letters
+                            .take_copy(key, consumer, local.content, false)
+                            .await?;
+                    }
+                    unstored.push(local.unstored(None));
+                    continue;
+                }
+            },
         };
-        let text = FailureText::new(text);
         let mut letter = local.letter(reason, &text);
         letter.created_at = key.created_at;
         unstored.push(dead_letter(session, local, &letter).await?);

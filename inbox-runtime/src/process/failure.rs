@@ -19,7 +19,7 @@ pub(super) enum Abort<Db: InboxDatabase> {
     UnknownCommit(sqlx::Error),
     /// A single message won its claim, which this session still holds, but must not run.
     Blocked(Blocked, Box<Session<Db>>),
-    /// A single message's payload differs from the one that was processed under its id.
+    /// An earlier message with this id has another type or payload.
     Collision(TakenBy),
 }
 

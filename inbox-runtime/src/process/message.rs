@@ -17,8 +17,6 @@ pub(crate) struct Message<'a> {
     /// The creation time under which the message is claimed.
     pub(crate) created_at: Option<SystemTime>,
     pub(crate) source: &'a str,
-    /// Whether the source is a local destination.
-    pub(crate) is_local: bool,
     /// Whether copies of one message can have different payloads.
     pub(crate) retries_vary: bool,
     /// The value of `messaging.system` in traces.
@@ -57,7 +55,6 @@ impl<'a> Message<'a> {
         Self {
             content,
             source,
-            is_local: false,
             retries_vary: false,
             created_at: None,
             system: "inbox",

@@ -36,5 +36,5 @@ pub(crate) use recover::{
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::Sharing;
-pub(crate) use taken_id::LOCAL_COLLISION;
+pub(crate) use taken_id::TakenBy;
 pub(crate) use transform::TransformError;

@@ -68,6 +68,12 @@ impl ConsumerRow {
             .then_some(LocalRule { has_created_at })
     }
 
+    /// Returns `true` if this is the record of `consumer`, and `source` is its local source.
+    #[cfg(feature = "admin")]
+    pub(crate) fn is_local_source(&self, consumer: &str, source: &str) -> bool {
+        self.name == consumer && self.name == source && self.local_rule().is_some()
+    }
+
     /// Returns the change that must be accepted before a process with these rules may start.
     pub(crate) fn id_change(&self, configured: &Rules) -> Option<IdChange> {
         let (items, recorded) = (self.items().unwrap_or_default(), self.routing_entries());
@@ -268,7 +274,10 @@ impl fmt::Display for IdChange {
             write!(f, "\n  {remedy}")?;
         }
         match &self.usage {
-            Usage::Used => {}
+            Usage::Used if only_adds_time => {}
+            Usage::Used => f.write_str(
+                "\n  if the recorded id was wrong, first read \"Repairing a wrong id\" in the guide",
+            )?,
             Usage::Unknown(why) => write!(f, "\n  the recorded rules may be in use: {why}")?,
             Usage::Running(process) => write!(
                 f,

@@ -149,7 +149,6 @@ impl<Db: InboxDatabase> Route<Db> {
     ) -> Message<'a> {
         let counters = handler.map_or(&self.unrouted, |handler| &handler.counters);
         Message {
-            is_local: self.is_local,
             retries_vary: self
                 .varying_ids
                 .contains(&handler.and_then(|it| it.spec.id)),

@@ -243,9 +243,8 @@ pub(super) enum DeadLetters {
     Replay {
         #[command(flatten)]
         target: Target,
-        /// Replay even if the message was or may have been processed, is late, or has no valid creation time. This may
-        /// apply the message twice. With --all, it accepts that claims may have expired. With --all and --reason or
-        /// --cause, it also reads an id again that belongs to another message
+        /// Replay a message that may already have taken effect. The confirmation states the risk, and `show` says
+        /// whether this is the right remedy
         #[arg(long)]
         force: bool,
     },

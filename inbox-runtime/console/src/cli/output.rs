@@ -136,15 +136,17 @@ pub(super) fn print_error(text: &str) {
 }
 
 /// Asks for confirmation on the terminal. A script must pass `--yes`.
-pub(super) fn confirm(installation: &str, what: &str) -> bool {
+pub(super) fn confirm(installation: &str, what: &str, warnings: &[String]) -> bool {
+    let is_terminal = stdin().is_terminal();
+    let verb = if is_terminal { "will" } else { "would" };
     print_error(&format!("Installation: {installation}"));
-    if !stdin().is_terminal() {
-        print_error(&format!(
-            "This would {what}. Nothing was changed. Pass --yes to confirm."
-        ));
+    print_error(&format!("This {verb} {what}."));
+    warnings.iter().for_each(|it| print_error(it));
+    if !is_terminal {
+        print_error("Nothing was changed. Pass --yes to confirm.");
         return false;
     }
-    let _ = write!(stderr(), "This will {}. Continue? [y/N] ", line(what));
+    let _ = write!(stderr(), "Continue? [y/N] ");
     let mut reply = String::new();
     let is_confirmed = stdin().read_line(&mut reply).is_ok()
         && matches!(&*reply.trim().to_lowercase(), "y" | "yes");

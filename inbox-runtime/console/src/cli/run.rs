@@ -24,7 +24,6 @@ use super::status::{Overview, show_consumer};
 use super::watch::watch;
 use crate::action::Action;
 use crate::dashboard::{Access, Dashboard};
-use crate::outcome::MAX_ERRORS_SHOWN;
 use crate::queries::unsent;
 use crate::rows::RowAction;
 use crate::table::Cell;
@@ -474,21 +473,25 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
         let entry = &letter.entry;
         let check = self.admin.dead_letters().check_replay(entry).await?;
+        print_content(output, &envelope, Some(&entry.failure));
         output.record(
             "dead_letter",
             entry,
             &tables::dead_letter(entry, check.is_processed),
         );
         output.value("is_processed", check.is_processed);
-        print_content(output, &envelope, Some(&entry.failure));
-        if entry.is_open() {
-            for advice in tables::advice(entry, &check) {
-                output.print(&advice);
-            }
-            if check.obstacle.is_none() {
-                output.print(&format!("  inbox dead-letters replay {id}"));
-                output.print(&format!("  inbox dead-letters discard {id}"));
-            }
+        for advice in tables::advice(entry, &check) {
+            output.print(&advice);
+        }
+        for case in &check.cases {
+            let indented = case
+                .replace('\n', "\n    ")
+                .replace("    inbox ", "        inbox ");
+            output.print(&format!("\n{indented}"));
+        }
+        if entry.is_open() && check.obstacle.is_none() {
+            output.print(&format!("  inbox dead-letters replay {id}"));
+            output.print(&format!("  inbox dead-letters discard {id}"));
         }
         Ok(true)
     }
@@ -509,7 +512,11 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         if let Some(confirmation) = action.confirmation(admin).await? {
             if confirmation.count > 0
                 && !self.options.yes
-                && !confirm(&installation, &confirmation.text)
+                && !confirm(
+                    &installation,
+                    &confirmation.text,
+                    &action.warnings(admin).await?,
+                )
             {
                 return Ok(false);
             }
@@ -548,12 +555,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         if matches!(action, Action::Resend(_)) {
             output.print("Running relays send them now. `inbox status` shows how many are unsent.");
         }
-        let shown = match &action {
-            Action::Rows(_, ids) => ids.len(),
-            _ => MAX_ERRORS_SHOWN,
-        };
-        for error in outcome.errors.iter().take(shown) {
-            print_error(error);
+        for error in outcome.error_summary() {
+            print_error(&error);
         }
         output.value("by", by);
         output.value("installation", installation);
@@ -586,19 +589,19 @@ impl<Db: InboxDatabase> Run<'_, Db> {
 }
 
 fn print_content(output: &mut Output, envelope: &Envelope, failure: Option<&str>) {
-    output.list(
-        "headers",
-        tables::header_list(envelope),
-        &tables::headers(envelope),
-    );
     let payload = format::payload(envelope);
-    for (title, text) in [("Payload", Some(&*payload)), ("Failure", failure)] {
+    for (title, text) in [("Failure", failure), ("Payload", Some(&*payload))] {
         if let Some(text) = text {
             // Indent untrusted text, so that it cannot be mistaken for the CLI's own output.
             output.print(&format!("{title}\n {}\n", text.replace('\n', "\n ")));
         }
     }
     output.value("payload", str::from_utf8(&envelope.payload).ok());
+    output.list(
+        "headers",
+        tables::header_list(envelope),
+        &tables::headers(envelope),
+    );
 }
 
 fn operator_name(options: &Options) -> Result<String, BoxError> {

@@ -8,12 +8,12 @@ use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, AdminError};
 use maud::html;
 
+use super::components::with_code;
 use super::find::unfinished;
 use super::frame::frame;
 use super::request::{PageError, PageRequest, Params, microseconds};
 use crate::action::Action;
 use crate::format::line;
-use crate::outcome::MAX_ERRORS_SHOWN;
 use crate::rows::RowAction;
 
 /// How long the browser waits for an action. A slower one continues in the background.
@@ -49,7 +49,7 @@ pub(super) async fn change<Db: InboxDatabase>(
         return Ok((StatusCode::CONFLICT, Html(page.0)).into_response());
     }
     if let Some(confirmation) = confirmation? {
-        let installation = admin.installation().await?;
+        let (installation, warnings) = (admin.installation().await?, action.warnings(admin).await?);
         let question = html! {
             div.banner.confirmation {
                 h1 { "Are you sure?" }
@@ -58,6 +58,7 @@ pub(super) async fn change<Db: InboxDatabase>(
                     "This will " strong { (line(&confirmation.text)) } ". "
                     "The audit log will show " (line(&by)) " as the operator."
                 }
+                @for warning in &warnings { p { (with_code(warning)) } }
                 form.heading method="post" {
                     @for (name, value) in form.with("as_of", microseconds(as_of)).pairs() {
                         input type="hidden" name=(name) value=(value);
@@ -88,8 +89,7 @@ pub(super) async fn change<Db: InboxDatabase>(
     if let Ok(Ok(outcome)) = tokio::time::timeout(MAX_WAIT, running).await {
         let outcome = outcome?;
         if !outcome.errors.is_empty() {
-            let errors = Vec::from_iter(outcome.errors.into_iter().take(MAX_ERRORS_SHOWN));
-            let text = format!("{}: {}", outcome.text, errors.join("; "));
+            let text = format!("{}: {}", outcome.text, outcome.error_summary().join(". "));
             return Err(PageError(StatusCode::CONFLICT, text));
         }
     }

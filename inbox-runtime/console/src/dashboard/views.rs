@@ -230,6 +230,7 @@ async fn dead_letter<Db: InboxDatabase>(
         .envelope()
         .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
     let check = admin.dead_letters().check_replay(entry).await?;
+    let advice = tables::advice(entry, &check);
     let content = html! {
         div.heading {
             h1 { (title) }
@@ -242,14 +243,21 @@ async fn dead_letter<Db: InboxDatabase>(
             (button(request, "Discard…", "discard", Some(id)))
             (button(request, "Forget…", "forget", Some(id)))
         }
-        @if entry.is_open() {
-            @for advice in tables::advice(entry, &check) { p.note { (with_code(&advice)) } }
-        }
-        (record(&tables::dead_letter(entry, check.is_processed)))
         h2 { "Failure" }
         pre.failure { (with_code(&lines(&entry.failure))) }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&envelope)) }
+        @if !advice.is_empty() { h2 { "What to do" } }
+        @for paragraph in &advice { p { (with_code(paragraph)) } }
+        @for case in &check.cases {
+            div.banner.case {
+                @for text in case.lines() {
+                    p { @if text.starts_with("inbox ") { code { (text) } } @else { (with_code(text)) } }
+                }
+            }
+        }
+        h2 { "Details" }
+        (record(&tables::dead_letter(entry, check.is_processed)))
         (section_if_any(&tables::headers(&envelope)))
     };
     Ok((title, content))

@@ -1,6 +1,10 @@
 //! What the CLI tells an operator whose producer gave many events one id.
 
+use std::time::{Duration, SystemTime};
+
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, order};
+use inbox_runtime::config::{Partitions, Retention};
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
@@ -14,6 +18,101 @@ async fn charge(
 ) -> Result<(), HandlerError> {
     bill!(Postgres, order, id, tx);
     Ok(())
+}
+
+fn assert_short(output: &str) {
+    let is_short = |line: &str| line.split_whitespace().count() < 50;
+    assert!(output.lines().all(is_short), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_collisions_are_one_short_refusal_and_no_failing_handler() {
+    let sandbox = Postgres::fresh(10).await;
+    let url = &url_of(&sandbox);
+    let inbox_of = sandbox.inbox().register(charge::handler());
+    let running = inbox_of
+        .report_interval(Duration::from_secs(1))
+        .start()
+        .await;
+    for amount in 0..=30 {
+        let body = format!(r#"{{"account":"acc-1","amount":{amount}}}"#);
+        sandbox.deliver(order("m-1").with_body(body)).await;
+    }
+    let alerts = running.monitor().health().alerts;
+    assert!(
+        alerts.iter().all(|it| it.kind != AlertKind::Failing),
+        "{alerts:?}"
+    );
+    running.stop().await;
+
+    let refused = inbox(url, "dead-letters replay --all --consumer billing --yes", 1).await;
+    assert_eq!(
+        refused.matches("another message has its id").count(),
+        1,
+        "{refused}"
+    );
+    assert!(
+        refused.contains("30 failed like this one (1, 2, 3"),
+        "{refused}"
+    );
+    for output in [refused, inbox(url, "dead-letters causes", 0).await] {
+        assert!(output.contains("`inbox dead-letters show"), "{output}");
+        let (advice, _) = output
+            .split_once("Pass `--consumer")
+            .unwrap_or((&output, ""));
+        assert!(
+            !["force", "discard", "retries_vary"]
+                .iter()
+                .any(|it| advice.contains(it)),
+            "{output}"
+        );
+    }
+}
+
+#[inbox_handler(consumer = "billing", created_at = "header:created-at")]
+async fn timed(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+mod partitioned {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_command_in_a_refusal_does_not_miss_the_claim_of_a_corrected_copy() {
+        let sandbox = Postgres::fresh(10).await;
+        let url = &url_of(&sandbox);
+        let retention = Retention::default().partitioned(Partitions::Daily);
+        let inbox_of = sandbox
+            .inbox()
+            .register(timed::handler())
+            .retention(retention);
+        let running = inbox_of.fast_polls().start().await;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        sandbox.deliver(order("m-1")).await;
+        sandbox
+            .deliver(order("m-1").header("created-at", now.to_string()))
+            .await;
+        sandbox
+            .run("UPDATE inbox_dead_letters SET first_failed_at = now() - interval '100 days'")
+            .await;
+
+        let refused = inbox(url, "dead-letters replay 1", 2).await;
+        let (_, command) = refused.split_once("run `inbox ").expect(&refused);
+        let output = inbox(
+            url,
+            &format!("{} --yes", command.trim_end_matches(['`', '\n'])),
+            0,
+        )
+        .await;
+        assert!(output.contains("1 changed"), "{output}");
+        sandbox.until_count(0, "inbox_messages").await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["m-1"]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,22 +134,45 @@ async fn the_printed_commands_apply_each_event_once() {
         running.stop().await;
     };
     run(&[1, 10, 100, 1000]).await;
-    let causes = inbox(url, "dead-letters causes", 0).await;
-    assert!(causes.contains("with that id is then dropped"), "{causes}");
-
     let shown = inbox(url, "dead-letters show 1", 0).await;
-    let (_, commands) = shown.split_once("`inbox dead-letters replay ").unwrap();
-    let (bulk, rest) = commands.split_once('`').unwrap();
-    assert!(
-        rest.contains("replay 1 --force") && rest.contains("a mere copy"),
-        "{shown}"
-    );
-    let bulk = format!("dead-letters replay {bulk}");
-    let prompt = inbox(url, &bulk, 1).await;
-    assert!(
-        prompt.contains("3 dead letters") && prompt.contains("only a retry"),
-        "{prompt}"
-    );
+    let parts = [
+        "Failure",
+        "Payload",
+        "Which of these is true?",
+        "Repairing a wrong id",
+        "discard 1\n",
+        "replay 1 --force\n",
+    ];
+    let positions = parts.map(|part| shown.find(part).expect(&shown));
+    assert!(positions.is_sorted() && !shown.contains("--all"), "{shown}");
+    assert_short(&shown);
+
+    let bulk = "dead-letters replay --all --force --consumer billing --reason collision";
+    for (command, present, absent) in [
+        (bulk, ["run a second time", "is dropped"], "retention"),
+        (
+            "dead-letters replay 1 --force",
+            ["dead letter 1", "applied twice"],
+            "not advised",
+        ),
+        (
+            "dead-letters discard 1",
+            ["copies are ignored", "--forget"],
+            "is lost",
+        ),
+        (
+            "dead-letters discard --all --consumer billing",
+            ["is lost", "--forget"],
+            "twice",
+        ),
+    ] {
+        let prompt = inbox(url, command, 1).await;
+        assert!(
+            present.iter().all(|it| prompt.contains(it)) && !prompt.contains(absent),
+            "{prompt}"
+        );
+        assert_short(&prompt);
+    }
     inbox(url, &format!("{bulk} --yes"), 0).await;
     let shown = inbox(url, "dead-letters show 1", 0).await;
     assert!(!shown.contains("replayed and processed"), "{shown}");

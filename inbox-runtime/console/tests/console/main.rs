@@ -13,6 +13,7 @@ mod find;
 mod incident;
 mod partitions;
 mod pooler;
+mod repair;
 mod scripts;
 mod tenants;
 

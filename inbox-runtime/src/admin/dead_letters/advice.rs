@@ -1,114 +1,195 @@
 //! Words the decisions of `policy.rs` for operators, both in errors and before they act.
+//!
+//! A refusal says what happened, and one next step. If the id is taken, the right step depends on what only the user
+//! knows, so the refusal points to `show`, which lists the [`cases`].
 
 use super::handle::ReplayCheck;
 use super::policy::{Decision, Facts, Force, Refusal, decide};
 use crate::admin::AdminError;
-use crate::db::{DeadLetterEntry, Holder};
+use crate::db::{DeadLetterEntry, DeadLetterReason, Holder};
+use crate::wording::shell_word;
 
-const RESEND: &str = "check its external calls, and send the message again under a new id";
+const REPAIR: &str =
+    "Follow \"Repairing a wrong id\" in the guide (`inbox_runtime::guide::repairing_ids`).";
+const REPUBLISH: &str =
+    "Correct the publisher's `.id(..)`, and publish each of these events again under its own id.";
+const REUSED: &str =
+    "The id is normally unique, but the producer has reused it for this one other event.";
+const LOST: &str = "If it is another event, that event is lost.";
+const TWICE: &str = "If it is a retry of an applied event, that event is applied twice.";
+const SHARED: &str = "If it is another event, it reuses the first one's saved call results, and never makes those calls.";
 
 /// Explains a refusal, and names its exit.
 pub(super) fn refuse(entry: &DeadLetterEntry, facts: &Facts, refusal: Refusal) -> AdminError {
     let (id, reason) = (facts.id, facts.reason);
-    let advice = match refusal {
+    let explanation = match refusal {
         Refusal::Erased => return AdminError::Erased { id },
         Refusal::Conflict(other) => return AdminError::Conflict { id, other },
-        Refusal::MayHaveRun(explanation) if shares_steps(facts) => format!(
-            "{explanation}. Another message has its id, and a forced replay would share its steps, so {RESEND}"
-        ),
-        Refusal::MayHaveRun(explanation) => {
+        Refusal::MayHaveRun(explanation) if !(facts.is_open && shares_steps(facts)) => {
+            let command = weakest_force(entry, facts);
             return AdminError::NeedsForce {
                 id,
                 reason,
                 explanation,
+                command,
             };
         }
-        Refusal::RowInUse => {
-            "another message with its id is waiting or running; try again once that has finished"
-                .to_owned()
+        Refusal::RowInUse => "another message with its id has yet to finish",
+        Refusal::KeepsId if facts.traces.may_have_own_step => {
+            "it may have made an external call under its id, which a new id would repeat"
         }
-        Refusal::KeepsId if can_force(facts) => format!(
-            "it has begun a step under its id, and another id would repeat that call. \
-             `inbox dead-letters replay {id} --force` finishes it under the same id, but applies a mere copy again"
-        ),
-        Refusal::KeepsId => format!(
-            "a claim or a step under its id may be its own or another message's. If it has not taken effect, {RESEND}"
-        ),
-        Refusal::TakenId => format!(
-            "another message has its id, and nothing tells whether this is a retry of that one. After you have fixed \
-             the cause, `{}` reads the id again. If the id or the consumer has changed since, a dead letter that is \
-             only a retry of an applied message then runs again, and a retry of a begun one repeats its calls. {}. \
-             Discard it only if it is a retry, and `inbox find` shows that the first message is processed or kept",
-            bulk_command(entry),
-            under_same_id(facts),
-        ),
+        _ => "another message has its id",
     };
-    AdminError::IdTaken { id, reason, advice }
+    AdminError::IdTaken {
+        id,
+        reason,
+        explanation,
+    }
 }
 
-/// Describes what a replay would do now.
-pub(super) fn check(entry: &DeadLetterEntry, facts: &Facts) -> ReplayCheck {
-    let obstacle = match decide(facts, Force::No) {
+/// Returns the command that overrides a refusal, and accepts no further risk.
+fn weakest_force(entry: &DeadLetterEntry, facts: &Facts) -> String {
+    // Force by number would run it without a creation time, and miss the partitioned claim of a corrected copy.
+    let reads_id = |force| decide(facts, force) == Decision::ReadId;
+    match (&entry.consumer, &entry.message_id) {
+        (Some(consumer), Some(id)) if reads_id(Force::Bulk) && !reads_id(Force::ByNumber) => {
+            format!(
+                "inbox dead-letters replay --all --force --consumer {consumer} --message-id={}",
+                shell_word(id)
+            )
+        }
+        _ => format!("inbox dead-letters replay {} --force", facts.id),
+    }
+}
+
+/// Describes what a replay would do now. `is_local` says whether the message came from a local source.
+pub(super) fn check(entry: &DeadLetterEntry, facts: &Facts, is_local: bool) -> ReplayCheck {
+    let (plain, mut all) = (decide(facts, Force::No), Vec::new());
+    let obstacle = match plain {
         Decision::Run | Decision::ReadId | Decision::Rerun { .. } => None,
         Decision::Duplicate => Some(
             "the message was already processed, so its dead letter can be discarded".to_owned(),
         ),
         Decision::AlreadyQueued => Some("the message is already queued".to_owned()),
-        Decision::Refuse(why) => Some(refuse(entry, facts, why).to_string()),
+        Decision::Refuse(why) => {
+            let error = refuse(entry, facts, why);
+            if matches!(error, AdminError::IdTaken { .. }) {
+                all = cases(facts, is_local);
+            }
+            Some(error.to_string())
+        }
     };
     let is_processed = facts.traces.claim == Some(Holder::Own);
     // Otherwise, the message may have run under an id that its dead letter does not know.
     let is_known = is_processed || (facts.has_id && !facts.is_id_taken());
+    let is_harmful = plain == Decision::Duplicate || (shares_steps(facts) && has_first(facts));
     ReplayCheck {
         obstacle,
-        can_force: can_force(facts),
+        cases: all,
+        can_force: force_runs(facts) && plain != decide(facts, Force::ByNumber) && !is_harmful,
+        force_risk: force_risk(facts),
         is_processed: is_known.then_some(is_processed),
     }
 }
 
-/// Returns `true` if force by number is a way out that no weaker replay offers.
-fn can_force(facts: &Facts) -> bool {
-    let (plain, forced) = (decide(facts, Force::No), decide(facts, Force::ByNumber));
-    let runs = matches!(
-        forced,
+fn force_risk(facts: &Facts) -> &'static str {
+    match (facts.traces.claim, shares_steps(facts)) {
+        _ if !facts.is_open => {
+            "It was already replayed or discarded. If it has taken effect, it is applied twice."
+        }
+        (Some(Holder::Own), _) => "It was already processed, and may be applied a second time.",
+        (_, true) if has_first(facts) => {
+            "Another message with its id has run. A retry of that one is applied twice, and another event reuses its \
+             saved call results instead of making those calls."
+        }
+        (_, true) => SHARED,
+        _ if facts.is_id_taken() => TWICE,
+        _ if facts.reason == DeadLetterReason::InvalidCreatedAt => {
+            "It runs without a creation time, so a corrected copy may be applied as well."
+        }
+        _ => "If it has already taken effect, it is applied twice.",
+    }
+}
+
+/// Lists the ways in which a message can have got a taken id, the likeliest first. Each has a line for its situation, for
+/// what to do, for each command, and for its risk.
+fn cases(facts: &Facts, is_local: bool) -> Vec<String> {
+    let discard = |id| format!("inbox dead-letters discard {id}");
+    let (id, shares_steps) = (facts.id, shares_steps(facts));
+    let (discard_it, force_it) = (
+        discard(id),
+        format!("inbox dead-letters replay {id} --force"),
+    );
+    let blocked_by = facts.traces.blocked_by.filter(|_| !has_first(facts));
+
+    let wrong_id = format!(
+        "Different events share this id, for example because it is a customer's id.\n\
+         {}\n\
+         Do not discard these dead letters before that. Each may be the only copy of its event.",
+        if is_local { REPUBLISH } else { REPAIR }
+    );
+    let same_event = match blocked_by {
+        Some(other) => format!(
+            "The id is right, and this is a retry of the event in dead letter {other}.\n\
+             Fix what made that one fail. Then run:\n\
+             {discard_it}\ninbox dead-letters replay {other}\n{LOST}"
+        ),
+        // If the first message had finished, force would apply the event twice.
+        None if shares_steps && !has_first(facts) && !is_local => format!(
+            "The id is right, and this is a retry of the same event, which made a call but did not finish.\n\
+             Deploy `retries_vary(true)` on the source. If your data still lacks the event, run:\n\
+             {force_it}\n{SHARED}"
+        ),
+        None => format!(
+            "The id is right, and the producer changed the message when it sent the same event again.\n\
+             Check in your own data that this event was applied. Then run:\n\
+             {discard_it}\n{LOST}"
+        ),
+    };
+    let other_event = match blocked_by {
+        Some(other) if !shares_steps => format!(
+            "The id is right, and this message corrects the one in dead letter {other}.\n\
+             To run it instead of that one, run:\n\
+             {}\n{force_it}\nIf they are different events, the first one is lost.",
+            discard(other)
+        ),
+        _ if shares_steps || !force_runs(facts) => format!(
+            "{REUSED}\n\
+             It needs its own id. Check with the provider that its calls were not made, have it sent again, and run:\n\
+             {discard_it}\n{TWICE}"
+        ),
+        _ if has_first(facts) && !facts.traces.may_have_own_step => format!(
+            "{REUSED}\n\
+             If the handler sends idempotency keys, have it sent again under its own id. Otherwise, run:\n\
+             {force_it}\n{TWICE}"
+        ),
+        _ => format!(
+            "The id is right, and your data shows that this event was not applied.\n\
+             Run it under this id:\n\
+             {force_it}\n{TWICE}"
+        ),
+    };
+    vec![wrong_id, same_event, other_event]
+}
+
+/// Returns `true` if force by number queues the message, now or once another one with its id has finished.
+fn force_runs(facts: &Facts) -> bool {
+    matches!(
+        decide(facts, Force::ByNumber),
         Decision::Run
             | Decision::ReadId
             | Decision::Rerun { .. }
             | Decision::Refuse(Refusal::RowInUse)
-    );
-    runs && plain != forced && plain != Decision::Duplicate && !shares_steps(facts)
+    )
+}
+
+/// Returns `true` if another message with the id was processed, or still will be.
+fn has_first(facts: &Facts) -> bool {
+    [facts.traces.claim, facts.traces.done, facts.traces.waiting].contains(&Some(Holder::Other))
 }
 
 /// Returns `true` if a run under the same id could take another message's result, and so never make its own call.
 fn shares_steps(facts: &Facts) -> bool {
     let has_other = facts.is_id_taken() || facts.traces.claim == Some(Holder::Other);
     has_other && facts.traces.may_have_other_step
-}
-
-fn bulk_command(entry: &DeadLetterEntry) -> String {
-    let consumer = entry.consumer.as_deref().unwrap_or_default();
-    let selection = match &entry.cause {
-        Some(cause) => format!("--cause {cause}"),
-        None => format!("--reason {}", entry.reason),
-    };
-    format!("inbox dead-letters replay --all --force --consumer {consumer} {selection}")
-}
-
-/// Advises on a different message that really has the same id.
-fn under_same_id(facts: &Facts) -> String {
-    if shares_steps(facts) {
-        return format!(
-            "Force by its number would apply a mere copy again, and share the other message's steps, so if two \
-             messages really have this id, {RESEND}"
-        );
-    }
-    let other = facts.traces.blocked_by;
-    let first = other.map(|other| format!(" and you have discarded dead letter {other}"));
-    format!(
-        "If two messages really have this id{}, `inbox dead-letters replay {} --force` runs this one under it, but \
-         that applies a mere copy again. Both also share their idempotency keys, so if the handler uses any, {RESEND} \
-         instead",
-        first.unwrap_or_default(),
-        facts.id,
-    )
 }

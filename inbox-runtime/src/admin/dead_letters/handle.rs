@@ -19,7 +19,7 @@ use crate::db::InboxDatabase;
 /// | `invalid_id` | The message has no valid id. | Fix the handler's `id` and replay, or resend and discard. |
 /// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
 /// | `escaped_writes` | The handler wrote after its transaction had ended. | The same. |
-/// | `collision` | Another message has this id. | [Correct the id, or discard a copy](crate::guide::sources#two-messages-with-the-same-id). |
+/// | `collision` | Another message has this id. | [It depends on why](crate::guide::sources#two-messages-with-the-same-id). |
 /// | `canceled` | An operator dead-lettered a waiting message. | Replay or discard. |
 ///
 /// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.
@@ -88,9 +88,16 @@ pub enum ReplayOutcome {
 pub struct ReplayCheck {
     /// Why [`replay`](DeadLetters::replay) would not queue the message, and what to do instead. `None` if it would.
     pub obstacle: Option<String>,
+    /// If another message has the id: each situation that can have caused that, of which only the user knows the true one.
+    ///
+    /// The first line of a case describes the situation, and the last one its risk. Those between say what to do, and
+    /// each command is a line that starts with `inbox`. The list is empty for other dead letters.
+    pub cases: Vec<String>,
     /// Whether to offer [`force_replay`](DeadLetters::force_replay). It is not offered if it would do no more than a
-    /// normal replay, only repeat a processed message, or share the steps of another one.
+    /// normal replay, only repeat a processed message, or share the steps of another one that has run.
     pub can_force: bool,
+    /// What [`force_replay`](DeadLetters::force_replay) can do wrong with this dead letter, in full sentences.
+    pub force_risk: &'static str,
     /// Whether the message has a claim, which means that it was processed. `false` does not prove the opposite for a
     /// replayed dead letter, whose claim expires with the retention. `None` if the message has no id of its own.
     pub is_processed: Option<bool>,

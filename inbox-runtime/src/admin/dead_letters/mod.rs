@@ -201,7 +201,12 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         let reading = self
             .admin
             .read(|conn, statements| Box::pin(facts::gather::<Db>(conn, statements, entry, false)));
-        Ok(advice::check(entry, &reading.await?))
+        let (facts, records) = (reading.await?, self.admin.consumer_rows().await?);
+        let consumer = entry.consumer.as_deref().unwrap_or_default();
+        let is_local = records
+            .iter()
+            .any(|it| it.is_local_source(consumer, &entry.source));
+        Ok(advice::check(entry, &facts, is_local))
     }
 
     /// Queues a dead letter's message for another run, with its attempt count reset.
@@ -228,7 +233,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// - The message is [late](super::DeadLetterReason::Late).
     ///
     /// Returns [`AdminError::IdTaken`] for a `collision`, a `blocked` dead letter, and any other whose id belongs to
-    /// another message. See [`force_replay_all`](Self::force_replay_all).
+    /// another message. [`check_replay`](Self::check_replay) lists the ways to resolve it.
     ///
     /// Returns [`AdminError::Conflict`] if a later open dead letter has the same consumer and message id. Also returns
     /// an error if the dead letter does not exist or a statement fails.
@@ -247,7 +252,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// **This gives up the exactly-once guarantee for this message**, so check your data first:
     ///
     /// - If the reason is `handler_committed`, the writes that the handler committed are applied again.
-    /// - If the reason is `collision`, both messages are processed under the same id, so a mere copy is applied again.
+    /// - If the reason is `collision`, both messages are processed under the same id, so a retry is applied again.
     ///   They also share their idempotency keys and the results of their steps.
     /// - If an earlier replay or a copy was processed, the message is applied again.
     ///
@@ -388,10 +393,11 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// [`AdminError::NeedsForce`], and can only be [forced](Self::force_replay) by its id.
     ///
     /// If the filter has a `reason` or a `cause`, this also reads the id again for a dead letter whose id belongs to
-    /// another message, such as a `collision`. **If the id or the consumer has changed since, a dead letter that is
-    /// only a retry of an applied message runs again, and a retry of a begun one repeats its calls.** These messages
-    /// keep no order. If the id is still taken, the dead letter reopens. One that has itself begun a
-    /// [step](crate::Steps) keeps its id, and is reported as [`AdminError::IdTaken`].
+    /// another message, such as a `collision`. This is one step of [repairing a wrong id](crate::guide::repairing_ids).
+    /// **Without the others, a producer's retry of an applied event runs a second time, with its external calls.** These
+    /// messages keep no order. If the id is still taken, the dead letter reopens, but with `retries_vary` the message
+    /// is dropped. One that may have begun a [step](crate::Steps) keeps its id, and is reported as
+    /// [`AdminError::IdTaken`].
     ///
     /// # Errors
     ///

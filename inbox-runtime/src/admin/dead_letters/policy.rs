@@ -56,7 +56,7 @@ pub(super) enum Refusal {
     Erased,
     /// The message may have taken effect, for this reason.
     MayHaveRun(&'static str),
-    /// Another message has the id, and this one may be a mere retry of it.
+    /// Another message has the id, and this one may be only a retry of it.
     TakenId,
     /// Another message has the id, and a new one would repeat a step or not help.
     KeepsId,
@@ -70,8 +70,8 @@ const COMMITTED: &str =
     "its handler committed the transaction, so some or all of its writes may already exist";
 const ESCAPED: &str =
     "its handler wrote outside the transaction, so some or all of its writes may already exist";
-const EXPIRED: &str = "its id is read again, so a copy may have been processed under a claim that is now older than \
-    the retention and has expired, which `--all --force` also accepts";
+const EXPIRED: &str = "a copy may have been processed so long ago that its claim has expired, a risk that \
+    `replay --all --force` accepts for many at a time";
 const FORCED: &str =
     "another message with its id was processed, and an earlier forced replay has failed";
 const LATE: &str =

@@ -14,7 +14,6 @@ use crate::db::{
     UNKNOWN_TENANT, WaitingMessage,
 };
 use crate::log_limit::log_limited;
-use crate::observe::Event;
 use crate::process::blocking;
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
@@ -193,7 +192,7 @@ pub(crate) async fn finish_copy<Db: InboxDatabase>(
                 conn.roll_back(session).await;
                 return Err(Retry::ALONE);
             }
-            let text = TakenBy::DeadLetter(how).explain(message.is_local);
+            let text = TakenBy::DeadLetter(how).explain();
             let letter = letter_of(
                 message,
                 Some(key.message_id),
@@ -336,7 +335,7 @@ pub(super) async fn blocked<Db: InboxDatabase>(
         conn.roll_back(session).await;
         return Err(Retry::ALONE);
     };
-    let text = TakenBy::DeadLetter(difference).explain(message.is_local);
+    let text = TakenBy::DeadLetter(difference).explain();
     let letter = letter(member, DeadLetterReason::Blocked, &text);
     if drop_if_discarded(&mut session, message, &letter).await? {
         return commit_without_claim(conn, session, key)
@@ -391,7 +390,7 @@ pub(super) async fn collision<Db: InboxDatabase>(
     id: StoredId<'_>,
     taken_by: TakenBy,
 ) -> Outcome {
-    let text = taken_by.explain(message.is_local);
+    let text = taken_by.explain();
     let letter = letter_of(message, Some(id), DeadLetterReason::Collision, &text);
     store(conn, message, &letter).await
 }
@@ -575,13 +574,9 @@ fn ending(message: &Message<'_>, reason: DeadLetterReason) -> MessageStatus {
 }
 
 fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
-    if letter.reason == DeadLetterReason::Collision {
-        message.counters.count(Event::Collision);
-    }
-    let has_failed_before = letter.reason == DeadLetterReason::AttemptsExhausted;
     message
         .counters
-        .record_dead_letter(letter.text.as_str(), has_failed_before);
+        .record_dead_letter(letter.reason, letter.text.as_str());
     let ending = message.stored_row().map(|_| ending(message, letter.reason));
     log_dead_letter(letter, ending.map(|it| it == MessageStatus::Stopped));
 }

@@ -103,7 +103,7 @@ on_each_database_tiered!(
             );
             assert!(
                 entry.failure.contains("different payload")
-                    && entry.failure.contains("only if you are sure of the id"),
+                    && entry.failure.contains("`inbox dead-letters show`"),
                 "{}",
                 entry.failure
             );
@@ -434,7 +434,7 @@ on_each_database_tiered!(
             );
             let advice = &letters.list(&Filter::new()).await.unwrap().entries[0].failure;
             assert!(
-                advice.contains("another type") && !advice.contains("retries_vary"),
+                advice.contains("different type") && !advice.contains("retries_vary"),
                 "{advice}"
             );
             assert_eq!(sandbox.ledger_total().await, amount.max(0));

@@ -1,4 +1,6 @@
-//! The guide's repair of a wrong id. Without force it repeats nothing, and with force it repeats no call.
+//! Replays of messages whose id is taken. Without force they repeat nothing, and with force they repeat no call.
+//!
+//! The console's tests follow the guide's whole repair.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -136,6 +138,12 @@ on_each_database_tiered!(
             letters.list(&billing().oldest_first()).await.unwrap().entries
         }
 
+        /// Returns the cases that `show` lists for the oldest dead letter.
+        async fn cases(&self) -> Vec<String> {
+            let letters = self.sandbox.admin().await.dead_letters();
+            letters.check_replay(&self.letters().await[0]).await.unwrap().cases
+        }
+
         /// Runs `replay --all --force --reason`.
         async fn repair(&self, reason: DeadLetterReason) -> BulkReport {
             let (letters, filter) = (self.sandbox.admin().await.dead_letters(), billing().reason(reason));
@@ -196,7 +204,6 @@ on_each_database_tiered!(
 
             let running = shop.correct_the_id().await;
             let (letters, id) = (shop.sandbox.admin().await.dead_letters(), shop.letters().await[0].id);
-            let cause = letters.causes(&billing()).await.unwrap().remove(0).id;
             // At first the dead letter is recent, and then older than the retention.
             for age in [0, 100 * 86_400] {
                 let backdate = format!("UPDATE inbox_dead_letters SET first_failed_at = {}", Db::in_seconds(-age));
@@ -208,9 +215,7 @@ on_each_database_tiered!(
                 shop.assert_once(&["e-1"], &["e-1"]).await;
                 assert_eq!(refusals.len(), 3);
                 for refusal in refusals {
-                    let bulk = format!("replay --all --force --consumer billing --cause {cause}");
-                    let (_, rest) = refusal.split_once(&bulk).expect(&refusal);
-                    assert!(rest.contains("runs again") && rest.contains("a mere copy again"), "{refusal}");
+                    assert!(refusal.ends_with(&format!("`inbox dead-letters show {id}`")), "{refusal}");
                 }
             }
             running.stop().await;
@@ -237,7 +242,9 @@ on_each_database_tiered!(
         let id = shop.letters().await[0].id;
         let refusals = errors(&shop.repair(DeadLetterReason::Collision).await);
         shop.assert_once(&["confirmed"], &["placed"]).await;
-        assert!(refusals[0].contains(&format!("replay {id} --force")), "{refusals:?}");
+        assert!(refusals[0].contains("a new id would repeat"), "{refusals:?}");
+        let case = shop.cases().await.remove(2);
+        assert!(case.contains(&format!("under this id:\ninbox dead-letters replay {id} --force")), "{case}");
         shop.sandbox.admin().await.dead_letters().force_replay(id).await.unwrap();
         shop.until_idle().await;
         running.stop().await;
@@ -281,33 +288,9 @@ on_each_database_tiered!(
             shop.sandbox.until_count(0, "inbox_outbox").await;
             shop.until_idle().await;
         }
-        let failure = shop.letters().await.remove(0).failure;
-        let refusals = errors(&shop.repair(DeadLetterReason::Collision).await);
         running.stop().await;
-        for advice in [&failure, &refusals[0]] {
-            assert!(advice.contains("under a new id") && !advice.contains("force"), "{advice}");
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_advice_for_a_retry_that_collides_with_a_step_ends_with_one_call_and_one_row() {
-        let shop = Shop::new(false).await;
-        let running = shop.start("orders", RIGHT).await;
-        shop.world.lock().unwrap().rejects = true;
-        shop.send([event("e-1", "acc-1", true, 1)]).await;
-        shop.world.lock().unwrap().rejects = false;
-        // This is what remains of a webhook's request that got a 503.
-        let letters = shop.sandbox.admin().await.dead_letters();
-        letters.forget(shop.letters().await[0].id).await.unwrap();
-        shop.send([event("e-1", "acc-1", true, 2)]).await;
-        running.stop().await;
-        let advice = shop.letters().await.remove(0).failure;
-        assert!(advice.contains("the only copy") && advice.contains("`inbox find`"), "{advice}");
-
-        let source = shop.source("orders", RIGHT).retries_vary(true);
-        let running = shop.inbox("orders", source).start().await;
-        shop.repair(DeadLetterReason::Collision).await;
-        running.stop().await;
-        shop.assert_once(&["e-1"], &["e-1"]).await;
+        let cases = shop.cases().await.concat();
+        assert!(cases.contains("the publisher's `.id(..)`"), "{cases}");
+        assert!(!cases.contains("--force") && !cases.contains("retries_vary"), "{cases}");
     }
 );

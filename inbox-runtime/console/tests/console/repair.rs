@@ -1,0 +1,342 @@
+//! Follows the guide's "Repairing a wrong id" with its own SQL and commands, and the cases that `show` lists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, on_each_database_tiered,
+};
+use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::{
+    Envelope, HandlerError, InboxBuilder, SourceConfig, State, Steps, inbox_handler,
+};
+
+use crate::cli::{inbox, url_of};
+
+const GUIDE: &str = include_str!("../../../docs/guide/repairing-ids.md");
+
+const WRONG: &str = "payload:/member";
+const RIGHT: &str = "payload:/event_id";
+
+/// Returns the contents of a section's code blocks in one language.
+fn blocks(heading: &str, language: &str) -> Vec<&'static str> {
+    let section = GUIDE
+        .split("\n##")
+        .find(|it| it.trim_start_matches(['#', ' ']).starts_with(heading));
+    let blocks = section.expect(heading).split("```");
+    Vec::from_iter(
+        blocks
+            .filter_map(|it| it.strip_prefix(language))
+            .map(str::trim),
+    )
+}
+
+/// Changes the guide's SQL as it says for this database.
+fn adapted<Db: TestDatabase>(sql: &str) -> String {
+    const ID: &str = "convert_from(payload, 'UTF8')::json ->> 'event_id'";
+    let changes: &[_] = match <Db as sqlx::Database>::NAME {
+        "MySQL" => &[
+            (
+                "ON CONFLICT DO NOTHING",
+                "ON DUPLICATE KEY UPDATE claim_nonce = claim_nonce",
+            ),
+            (
+                ID,
+                "JSON_VALUE(CONVERT(payload USING utf8mb4), '$.event_id')",
+            ),
+        ],
+        "SQLite" => &[(ID, "CAST(payload AS TEXT) ->> 'event_id'")],
+        _ => &[],
+    };
+    changes.iter().fold(sql.to_owned(), |sql, (from, to)| {
+        assert!(GUIDE.contains(to), "{to}");
+        sql.replace(from, to)
+    })
+}
+
+#[derive(serde::Deserialize)]
+struct Booking {
+    event_id: String,
+    member: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Failure {
+    RejectedBeforeTheCall,
+    RejectedInTheCall,
+    RejectedAfterTheCall,
+    WaitsAfterTheCall,
+}
+
+/// The payment provider, and the handler's bug.
+#[derive(Default)]
+struct World {
+    /// The idempotency keys with which each event has made its call.
+    keys: BTreeMap<String, BTreeSet<String>>,
+    failure: Option<Failure>,
+}
+
+impl World {
+    fn fail(&self, point: Failure) -> Result<(), HandlerError> {
+        match point {
+            _ if self.failure != Some(point) => Ok(()),
+            Failure::WaitsAfterTheCall => {
+                Err(HandlerError::retry_after(Duration::from_hours(1), "later"))
+            }
+            _ => Err(HandlerError::reject("a bug")),
+        }
+    }
+}
+
+type Shared = Arc<Mutex<World>>;
+
+fn booking(event: &str, member: &str, sent_at: u8) -> Envelope {
+    let body = serde_json::json!({ "event_id": event, "member": member, "sent_at": sent_at });
+    Envelope::new(body.to_string())
+}
+
+on_each_database_tiered!(
+    #[inbox_handler(consumer = "gym")]
+    async fn book(booking: Booking, steps: Steps<Db>, State(world): State<Shared>) -> Result<(), HandlerError> {
+        let fail = |point| world.lock().unwrap().fail(point);
+        fail(Failure::RejectedBeforeTheCall)?;
+        let charge = async |key| {
+            world.lock().unwrap().keys.entry(booking.event_id.clone()).or_default().insert(key);
+            fail(Failure::RejectedInTheCall)
+        };
+        steps.run("charge", charge).await?;
+        fail(Failure::RejectedAfterTheCall)?;
+        fail(Failure::WaitsAfterTheCall)?;
+        let order = OrderPlaced { account: booking.member, amount: 1 };
+        bill!(Db, order, booking.event_id, steps.begin().await);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "gym", mode = "stored")]
+    async fn book_later(booking: Booking, steps: Steps<Db>, world: State<Shared>) -> Result<(), HandlerError> {
+        book(booking, steps, world).await
+    }
+
+    struct Gym {
+        sandbox: Sandbox<Db>,
+        world: Shared,
+        is_stored: bool,
+        events: Mutex<BTreeSet<String>>,
+    }
+
+    impl Gym {
+        async fn new(is_stored: bool) -> Self {
+            let sandbox = Db::fresh(12).await;
+            sandbox.run("CREATE VIEW bookings AS SELECT msg_id AS event_id FROM ledger").await;
+            Self { sandbox, world: Shared::default(), is_stored, events: Mutex::default() }
+        }
+
+        fn source(&self, place: &str) -> SourceConfig {
+            // The source cannot delay messages, so they are parked.
+            let queue = self.sandbox.broker.queue("orders").with_capabilities(Capabilities::new());
+            SourceConfig::new(queue).id(place)
+        }
+
+        fn inbox(&self, source: SourceConfig) -> InboxBuilder<Db> {
+            let builder = self.sandbox.builder().source("orders", source);
+            let builder = builder.state(Arc::clone(&self.world)).fast_polls();
+            match self.is_stored {
+                true => builder.register(book_later::handler()),
+                false => builder.register(book::handler()),
+            }
+        }
+
+        fn publish(&self, event: &str, member: &str, sent_at: u8) {
+            self.events.lock().unwrap().insert(event.to_owned());
+            self.sandbox.publish(booking(event, member, sent_at));
+        }
+
+        /// Sends one message to a handler with this bug, and waits for its outcome.
+        async fn send(&self, event: &str, member: &str, sent_at: u8, failure: Option<Failure>) {
+            self.world.lock().unwrap().failure = failure;
+            self.publish(event, member, sent_at);
+            self.until_idle().await;
+            self.world.lock().unwrap().failure = None;
+        }
+
+        async fn until_idle(&self) {
+            self.sandbox.until_acked().await;
+            let due = format!(
+                "inbox_messages WHERE status = 'processing' OR status = 'pending' AND next_attempt_at < {}",
+                Db::in_seconds(60)
+            );
+            self.sandbox.until_count(0, &due).await;
+        }
+
+        /// Runs each line as a command, confirms it, and returns the output.
+        async fn run(&self, commands: &str) -> String {
+            let mut output = String::new();
+            for command in commands.lines().filter_map(|it| it.trim().strip_prefix("inbox ")) {
+                output += &inbox(&url_of(&self.sandbox), &format!("{command} --yes"), 0).await;
+            }
+            output
+        }
+
+        /// Takes steps 4 and 5.
+        async fn deploy_and_replay(&self, source: impl Fn() -> SourceConfig) -> Running {
+            let refused = self.inbox(source()).build().await.unwrap_err().to_string();
+            assert!(refused.contains("Repairing a wrong id"), "{refused}");
+            self.run(&refused).await;
+            let running = self.inbox(source()).start().await;
+            self.run(blocks("The steps", "sh")[1]).await;
+            self.until_idle().await;
+            running
+        }
+
+        /// Takes step 6, and asserts that each event had one effect, and made its call under one key of its own.
+        async fn assert_repaired(&self, running: Running) {
+            self.until_idle().await;
+            running.stop().await;
+            let lists = self.run(blocks("The steps", "sh")[2]).await;
+            assert!(!lists.contains("gym"), "{lists}");
+            let mut ledger = self.sandbox.ledger().await;
+            ledger.sort();
+            assert_eq!(ledger, Vec::from_iter(self.events.lock().unwrap().clone()));
+            let keys = &self.world.lock().unwrap().keys;
+            assert!(keys.keys().eq(&ledger) && keys.values().all(|it| it.len() == 1), "{keys:?}");
+            assert_eq!(BTreeSet::from_iter(keys.values()).len(), ledger.len());
+        }
+
+        /// Returns the paragraph of `show` that mentions `situation`.
+        async fn case(&self, letter: i64, situation: &str) -> String {
+            let shown = self.run(&format!("inbox dead-letters show {letter}")).await;
+            let (_, cases) = shown.split_once("Which of these is true?").expect(&shown);
+            let case = cases.split("\n\n").find(|it| it.contains(situation));
+            case.expect(&shown).to_owned()
+        }
+
+        async fn newest_letter(&self) -> i64 {
+            self.sandbox.number("SELECT max(id) FROM inbox_dead_letters").await
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_steps_apply_each_event_once_despite_varying_retries_and_a_backlog() {
+        for is_stored in [false, true] {
+            let gym = Gym::new(is_stored).await;
+            let publish = |events: std::ops::Range<u8>, sent_at| {
+                events.for_each(|it| gym.publish(&format!("e-{it}"), &format!("m-{}", it % 8), sent_at));
+            };
+            let running = gym.inbox(gym.source(WRONG)).start().await;
+            publish(0..24, 1);
+            publish(0..24, 2);
+            gym.until_idle().await;
+            assert!(!gym.run(blocks("The steps", "sh")[0]).await.contains("gym"));
+            running.stop().await;
+            assert_eq!(gym.sandbox.ledger_total().await, 8);
+            let case = gym.case(gym.newest_letter().await, "Different events").await;
+            assert!(case.contains(GUIDE.lines().next().unwrap().trim_start_matches("# ")), "{case}");
+
+            // These wait at the broker: retries of applied and of dead-lettered events, and new ones.
+            publish(0..30, 3);
+            gym.sandbox.run(&adapted::<Db>(blocks("The steps", "sql")[0])).await;
+            assert_eq!(gym.sandbox.texts(blocks("If the handler has steps", "sql")[1]).await, [""; 0]);
+            let running = gym.deploy_and_replay(|| gym.source(RIGHT).retries_vary(true)).await;
+            publish(0..30, 4);
+            gym.assert_repaired(running).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn originals_that_never_finished_run_last_under_their_old_ids() {
+        use Failure::*;
+        for is_stored in [false, true] {
+            let gym = Gym::new(is_stored).await;
+            let running = gym.inbox(gym.source(WRONG)).start().await;
+            for failure in [RejectedBeforeTheCall, RejectedInTheCall, RejectedAfterTheCall, WaitsAfterTheCall] {
+                let member = &format!("{failure:?}");
+                gym.send(&format!("{member} 1"), member, 1, Some(failure)).await;
+                for (event, sent_at) in [(1, 2), (2, 1), (2, 2)] {
+                    gym.send(&format!("{member} {event}"), member, sent_at, None).await;
+                }
+            }
+            running.stop().await;
+
+            let (commands, steps) = (blocks("Originals that never", "sh"), blocks("If the handler has steps", "sql"));
+            gym.run(commands[0]).await;
+            for sql in [blocks("The steps", "sql")[0], blocks("Originals that never", "sql")[0], steps[0]] {
+                gym.sandbox.run(&adapted::<Db>(sql)).await;
+            }
+            assert_eq!(gym.sandbox.texts(steps[1]).await, [""; 0]);
+            let running = gym.deploy_and_replay(|| gym.source(RIGHT).retries_vary(true)).await;
+            gym.run(commands[1]).await;
+            for event in gym.events.lock().unwrap().iter() {
+                gym.sandbox.publish(booking(event, event.split(' ').next().unwrap(), 3));
+            }
+            gym.assert_repaired(running).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_retry_that_has_replaced_its_original_is_finished_before_the_others() {
+        let gym = Gym::new(false).await;
+        let running = gym.inbox(gym.source(WRONG)).start().await;
+        gym.send("e-1", "m-1", 1, Some(Failure::RejectedAfterTheCall)).await;
+        gym.run("inbox dead-letters discard 1 --forget").await;
+        gym.send("e-1", "m-1", 2, None).await;
+        let retry = gym.newest_letter().await;
+        gym.send("e-1", "m-1", 3, None).await;
+        gym.send("e-2", "m-1", 1, None).await;
+        running.stop().await;
+
+        assert_eq!(gym.sandbox.texts(blocks("If the handler has steps", "sql")[1]).await, ["m-1"]);
+        gym.sandbox.run("INSERT INTO inbox_processed_messages (consumer_name, message_id) VALUES ('gym', 'e-1')").await;
+        let source = || gym.source(RIGHT).retries_vary(true);
+        gym.run(&gym.inbox(source()).build().await.unwrap_err().to_string()).await;
+        let running = gym.inbox(source()).start().await;
+        gym.run(&format!("inbox dead-letters replay {retry} --force")).await;
+        gym.until_idle().await;
+        gym.run(blocks("The steps", "sh")[1]).await;
+        gym.assert_repaired(running).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_new_scope_keeps_the_claims_of_members_from_swallowing_events() {
+        let gym = Gym::new(false).await;
+        let running = gym.inbox(gym.source(WRONG)).start().await;
+        for (event, sent_at) in (0..12).rev().flat_map(|it| [(it, 1), (it, 2)]) {
+            gym.send(&event.to_string(), &(event % 4).to_string(), sent_at, None).await;
+        }
+        running.stop().await;
+
+        let scoped = "concat('v2/', event_id)";
+        assert!(GUIDE.contains(scoped) && GUIDE.contains(r#".id_scope("v2")"#));
+        let import = blocks("The steps", "sql")[0].replacen("event_id", scoped, 1);
+        gym.sandbox.run(&adapted::<Db>(&import)).await;
+        let source = || gym.source(RIGHT).id_scope("v2").retries_vary(true);
+        gym.assert_repaired(gym.deploy_and_replay(source).await).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_case_for_a_retry_gives_one_effect_and_one_key_whatever_became_of_the_original() {
+        use Failure::*;
+        let outcomes = [None, Some(RejectedBeforeTheCall), Some(RejectedInTheCall), Some(RejectedAfterTheCall)];
+        let forgotten = [(Some(RejectedAfterTheCall), true)];
+        for (failure, is_forgotten) in outcomes.map(|it| (it, false)).into_iter().chain(forgotten) {
+            let gym = Gym::new(false).await;
+            let running = gym.inbox(gym.source(RIGHT)).start().await;
+            gym.send("e-1", "m-1", 1, failure).await;
+            if is_forgotten {
+                // This is what remains of a webhook's request that got a 503. Its second call has no result.
+                gym.run("inbox dead-letters discard 1 --forget").await;
+                let begun = "INSERT INTO inbox_steps (consumer_name, message_id, step, leased_by, leased_until, written_at) \
+                    SELECT consumer_name, message_id, 'ship', leased_by, leased_until, written_at FROM inbox_steps";
+                gym.sandbox.run(begun).await;
+            }
+            gym.send("e-1", "m-1", 2, None).await;
+            running.stop().await;
+
+            let case = gym.case(gym.newest_letter().await, "The id is right, and th").await;
+            let source = gym.source(RIGHT).retries_vary(case.contains("retries_vary"));
+            let running = gym.inbox(source).start().await;
+            gym.run(&case).await;
+            gym.assert_repaired(running).await;
+        }
+    }
+);
