@@ -132,6 +132,10 @@ pub mod restoring {}
 pub mod monitoring {}
 
 #[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/guide/inbox-pattern.md")]
+pub mod inbox_pattern {}
+
+#[doc = include_str!("../docs/guide-links.md")]
 #[doc = include_str!("../docs/guide/guarantee.md")]
 pub mod guarantee {}
 

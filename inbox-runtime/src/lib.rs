@@ -1,4 +1,5 @@
-//! Exactly-once processing of at-least-once messages.
+//! Exactly-once processing of at-least-once messages, with the [transactional inbox](guide::inbox_pattern) pattern,
+//! also known as the idempotent consumer.
 //!
 //! Brokers can deliver a message more than once. This crate records each message's id in the same sqlx transaction
 //! as your handler's changes, and acknowledges the message only after that transaction commits. A redelivered message
