@@ -1,4 +1,5 @@
-//! Checks that the README and the guide show this example's code, and that it behaves as they describe.
+//! Checks that the README, the page on crates.io and the guide show this example's code, and that it behaves as they
+//! describe.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::process::Stdio;
@@ -15,13 +16,14 @@ use tokio::process::{ChildStdout, Command};
 #[test]
 fn readme_and_guide_show_these_files() {
     let readme = include_str!("../../../README.md");
+    let crates_io = include_str!("../../../docs/crates-io.md");
     let guide = include_str!("../../../inbox-runtime/docs/guide/01-getting-started.md");
     let testing = include_str!("../../../inbox-runtime/docs/guide/03-testing.md");
     for (file, from, pages) in [
         (
             include_str!("../src/main.rs"),
             "use std",
-            &[readme, guide][..],
+            &[readme, crates_io, guide][..],
         ),
         (include_str!("../src/tests.rs"), "#[sqlx::test]", &[testing]),
     ] {
