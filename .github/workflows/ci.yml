@@ -154,7 +154,7 @@ jobs:
   release:
     name: attach the CLI to the release
     if: github.ref_type == 'tag'
-    needs: cli
+    needs: [tests, without-servers, cli]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions:
