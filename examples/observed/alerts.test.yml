@@ -62,3 +62,48 @@ tests:
         exp_alerts:
           - exp_labels: { job: shop, messaging_destination_name: bank, severity: warning }
             exp_annotations: { summary: "The webhook bank rejects requests and accepts none. Check its secret." }
+
+  # Quiet senders: `bank` rejects a request every 11 minutes, and `mail` every 3 hours.
+  # `shop` rejects a stranger's request every 11 minutes, but accepts one every 3 hours.
+  - interval: 1m
+    input_series:
+      - { series: 'inbox_source_rejected_total{job="shop", messaging_destination_name="bank"}', values: &often 1x10 2x10 3x10 4x10 5x10 6x10 7x180 }
+      - { series: 'inbox_source_rejected_total{job="shop", messaging_destination_name="mail"}', values: 1x179 2x66 }
+      - { series: 'inbox_source_rejected_total{job="shop", messaging_destination_name="shop"}', values: *often }
+      - { series: 'messaging_client_consumed_messages_total{job="shop", messaging_destination_name="bank"}', values: 7x246 }
+      - { series: 'messaging_client_consumed_messages_total{job="shop", messaging_destination_name="mail"}', values: 7x246 }
+      - { series: 'messaging_client_consumed_messages_total{job="shop", messaging_destination_name="shop"}', values: 7x4 8x179 9x61 }
+    alert_rule_test:
+      - alertname: InboxWebhookRejectsAll
+        eval_time: 60m
+        exp_alerts:
+          - &bank
+            exp_labels: { job: shop, messaging_destination_name: bank, severity: warning }
+            exp_annotations: { summary: "The webhook bank rejects requests and accepts none. Check its secret." }
+      - alertname: InboxWebhookRejectsAll
+        eval_time: 200m
+        exp_alerts:
+          - *bank
+          - exp_labels: { job: shop, messaging_destination_name: mail, severity: warning }
+            exp_annotations: { summary: "The webhook mail rejects requests and accepts none. Check its secret." }
+
+  # A busy webhook's secret is rotated after an hour. The alert does not wait until those requests are six hours old.
+  - interval: 1m
+    input_series:
+      - { series: 'inbox_source_rejected_total{job="shop", messaging_destination_name="bank"}', values: _x60 1+1x30 }
+      - { series: 'messaging_client_consumed_messages_total{job="shop", messaging_destination_name="bank"}', values: 0+1x59 59x30 }
+    alert_rule_test:
+      - { alertname: InboxWebhookRejectsAll, eval_time: 90m, exp_alerts: [*bank] }
+
+  # A single old duplicate is enough, after many recent ones.
+  - interval: 1m
+    input_series:
+      - { series: 'inbox_duplicate_retention_used_count{job="shop", messaging_consumer_group_name="billing"}', values: 0+1x9 10x10 }
+      - { series: 'inbox_duplicate_retention_used_bucket{job="shop", messaging_consumer_group_name="billing", le="0.75"}', values: 0+1x9 9x10 }
+    alert_rule_test:
+      - { alertname: InboxDuplicatesNearRetention, eval_time: 9m, exp_alerts: [] }
+      - alertname: InboxDuplicatesNearRetention
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: { job: shop, messaging_consumer_group_name: billing, severity: critical }
+            exp_annotations: { summary: "Duplicates are arriving after 75% of the retention period. Increase it before one runs twice." }

@@ -57,11 +57,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the database, and holds its deliveries. Stopping it gives them to the others."
 
-      # A stranger's requests are rejected too, so raise `for` if the real sender can be quiet for that long.
+      # The short window notices a busy sender quickly. The long one is for a sender whose requests are further apart
+      # than the short window, which would reset `for` after each of them. A process's counter appears with its first
+      # rejection, so `increase` sees only the later ones.
+      # A stranger's requests are rejected too, so lengthen the windows if the real sender can be quiet for that long.
       - alert: InboxWebhookRejectsAll
         expr: >
           sum by (job, messaging_destination_name) (increase(inbox_source_rejected_total[10m])) > 0
           unless sum by (job, messaging_destination_name) (increase(messaging_client_consumed_messages_total[10m])) > 0
+          or
+          sum by (job, messaging_destination_name) (increase(inbox_source_rejected_total[6h])) > 0
+          unless sum by (job, messaging_destination_name) (increase(messaging_client_consumed_messages_total[6h])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
