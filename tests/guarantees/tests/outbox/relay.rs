@@ -330,6 +330,11 @@ on_each_database_tiered!(
             monitor.health().alerts.has(AlertKind::OutboxBehind)
         })
         .await;
+        // The alert can come from the shared report, whose counts the relay copies only every few polls.
+        eventually("the relay has a count of the backdated rows", || async {
+            monitor.relay().unwrap().outbox.lag >= 590 * SECOND
+        })
+        .await;
         let status = monitor.relay().unwrap();
         let size = status.outbox;
         assert_eq!(
