@@ -9,6 +9,8 @@ mod producer;
 #[cfg(feature = "servers")]
 mod brokers;
 #[cfg(feature = "servers")]
+mod delay_recipe;
+#[cfg(feature = "servers")]
 mod history;
 mod ids;
 #[cfg(feature = "servers")]
