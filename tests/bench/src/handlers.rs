@@ -14,7 +14,7 @@ use self::variant::{Entry, Variant};
 use crate::database::Database;
 use crate::document::{Part, Row};
 use crate::ledger::postgres::{charge, stored, with_step};
-use crate::ledger::{mariadb, sqlite};
+use crate::ledger::{Checkout, mariadb, sqlite};
 use crate::options::Options;
 use crate::results::RATIOS;
 use crate::workload::CONSUMER;
@@ -22,7 +22,11 @@ use crate::workload::CONSUMER;
 const ABOUT: &str = "\
 Each figure is a ratio to a hand-written sqlx loop on the same database: messages per second (higher is better), and the
 server's CPU time per message (lower is better). \"0.5 ms\" adds that much to each round trip. Both sides have 4 workers,
-or one on SQLite. Unless a row says otherwise, each message has its own transaction.";
+or one on SQLite. Unless a row says otherwise, each message has its own transaction.
+
+The loop takes a connection from sqlx's pool for each message, as most code does. That costs two round trips, because
+the pool pings the connection on the way out and on the way back. Only in the row `kept-connection` does each of the
+loop's workers keep its connection, as the inbox's workers do.";
 
 pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
     let mut rows = on_postgres(database, options);
@@ -48,6 +52,11 @@ fn on_postgres<'a>(database: &'a Database, options: &'a Options) -> Vec<Row<'a>>
             "default",
             "Inline, with the defaults",
             Variant::of(charge::handler),
+        ),
+        row(
+            "kept-connection",
+            "The defaults, compared with a loop that keeps its connection",
+            Variant::of(charge::handler).checkout(Checkout::PerWorker),
         ),
         row(
             "ordered",

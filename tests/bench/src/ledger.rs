@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use inbox_runtime::{HandlerError, InboxDatabase, MessageId, Steps, Tx, inbox_handler};
 use sqlx::pool::PoolOptions;
-use sqlx::{AssertSqlSafe, Connection, Database, Executor as _, Pool, Row as _};
+use sqlx::{AssertSqlSafe, Connection, Database, Executor as _, Pool, Row as _, Transaction};
 
 use crate::Result;
 use crate::stopwatch::{Pid, Stopwatch, Taken};
@@ -16,12 +16,24 @@ pub(crate) const LOOP_POOL: u32 = WORKERS as u32 + 1;
 
 pub(crate) type ConnectOptions<Db> = <<Db as Database>::Connection as Connection>::Options;
 
+/// How long a worker of the hand-written loop holds a connection.
+#[derive(Clone, Copy)]
+pub(crate) enum Checkout {
+    /// For one message, as with `pool.begin()`. sqlx pings the connection when it leaves the pool and when it returns.
+    PerMessage,
+    /// For all of the worker's messages, as the inbox does.
+    PerWorker,
+}
+
 #[async_trait]
 pub(crate) trait Ledger: InboxDatabase {
     const WORKERS: usize;
 
     /// Processes one message in a transaction from the pool: begin, claim, two statements, commit.
     async fn by_hand(pool: &Pool<Self>, id: &str, order: &OrderPlaced) -> Result<()>;
+
+    /// Does the same on a connection that the caller keeps.
+    async fn by_hand_on(conn: &mut Self::Connection, id: &str, order: &OrderPlaced) -> Result<()>;
 
     /// Returns the first value of a query as text. The query is not prepared, so it works through any pooler.
     async fn first_value(pool: &Pool<Self>, sql: &'static str) -> Result<Option<String>>;
@@ -49,6 +61,18 @@ macro_rules! ledger {
                     .bind(order.account);
                 update.execute(conn).await?;
                 Ok(())
+            }
+
+            async fn claim_and_book(
+                mut tx: Transaction<'_, Db>,
+                id: &str,
+                order: &OrderPlaced,
+            ) -> Result<()> {
+                let claim = sqlx::query($statements.claim).bind(id).bind(CONSUMER);
+                if claim.execute(&mut *tx).await?.rows_affected() == 1 {
+                    book(&mut tx, id, order).await?;
+                }
+                Ok(tx.commit().await?)
             }
 
             #[inbox_handler(consumer = "bench")]
@@ -87,12 +111,15 @@ macro_rules! ledger {
                 const WORKERS: usize = $workers;
 
                 async fn by_hand(pool: &Pool<Self>, id: &str, order: &OrderPlaced) -> Result<()> {
-                    let mut tx = pool.begin_with($begin).await?;
-                    let claim = sqlx::query($statements.claim).bind(id).bind(CONSUMER);
-                    if claim.execute(&mut *tx).await?.rows_affected() == 1 {
-                        book(&mut tx, id, order).await?;
-                    }
-                    Ok(tx.commit().await?)
+                    claim_and_book(pool.begin_with($begin).await?, id, order).await
+                }
+
+                async fn by_hand_on(
+                    conn: &mut Self::Connection,
+                    id: &str,
+                    order: &OrderPlaced,
+                ) -> Result<()> {
+                    claim_and_book(conn.begin_with($begin).await?, id, order).await
                 }
 
                 async fn first_value(
@@ -155,6 +182,7 @@ pub(crate) async fn connect<Db: Database>(
 /// Measures the hand-written loop.
 pub(crate) async fn run_loop<Db: Ledger>(
     pool: &Pool<Db>,
+    checkout: Checkout,
     work: Arc<Work>,
     server: Option<Pid>,
 ) -> Result<Taken> {
@@ -162,9 +190,16 @@ pub(crate) async fn run_loop<Db: Ledger>(
     let worker = |work: Arc<Work>| {
         let pool = pool.clone();
         async move {
+            let mut kept = match checkout {
+                Checkout::PerMessage => None,
+                Checkout::PerWorker => Some(pool.acquire().await?),
+            };
             while let Some(message) = work.take() {
                 let (id, order) = read(message)?;
-                Db::by_hand(&pool, id, &order).await?;
+                match &mut kept {
+                    Some(conn) => Db::by_hand_on(conn, id, &order).await?,
+                    None => Db::by_hand(&pool, id, &order).await?,
+                }
             }
             Ok(())
         }

@@ -8,7 +8,7 @@ use tokio::process::ChildStdin;
 use crate::Result;
 use crate::database::{Database, Path};
 use crate::document::{Part, Row};
-use crate::ledger::{self, LOOP_POOL};
+use crate::ledger::{self, Checkout, LOOP_POOL};
 use crate::options::Options;
 use crate::program::Program;
 use crate::results::{Comparison, RATIOS, Side, on_each_path};
@@ -94,7 +94,10 @@ async fn compare(
             let pool = database.pool(path, LOOP_POOL).await?;
             let work = Work::of(messages)?;
             let taken = match side {
-                Side::ByHand => ledger::run_loop(&pool, work, Some(database.server())).await?,
+                Side::ByHand => {
+                    ledger::run_loop(&pool, Checkout::PerMessage, work, Some(database.server()))
+                        .await?
+                }
                 Side::Contender => {
                     let mut queue = JobQueue::start(database, path, queue, usage).await?;
                     let taken = queue.turn(&work).await?;

@@ -19,7 +19,7 @@ use super::server::Server;
 use crate::Result;
 use crate::database::Path;
 use crate::framework::{self, POOL, SOURCE, until};
-use crate::ledger::{self, LOOP_POOL, Ledger, connect};
+use crate::ledger::{self, Checkout, LOOP_POOL, Ledger, connect};
 use crate::options::Options;
 use crate::preloaded::Preloaded;
 use crate::results::{Comparison, Side, on_each_path};
@@ -47,6 +47,7 @@ pub(crate) struct Variant<Db: Ledger> {
     /// How many consumers each message passes through.
     consumers: usize,
     entry: Entry,
+    checkout: Checkout,
     is_partitioned: bool,
     has_relay: bool,
 }
@@ -60,6 +61,7 @@ impl<Db: Ledger> Variant<Db> {
             note_bytes: NOTE_BYTES,
             consumers: 1,
             entry: Entry::Source,
+            checkout: Checkout::PerMessage,
             is_partitioned: false,
             has_relay: false,
         }
@@ -83,6 +85,11 @@ impl<Db: Ledger> Variant<Db> {
 
     pub(crate) fn entry(self, entry: Entry) -> Self {
         Self { entry, ..self }
+    }
+
+    /// Sets how the hand-written loop, which this variant is compared with, holds its connections in a turn.
+    pub(crate) fn checkout(self, checkout: Checkout) -> Self {
+        Self { checkout, ..self }
     }
 
     pub(crate) fn partitioned(mut self) -> Self {
@@ -210,7 +217,8 @@ impl<Db: Ledger> Sides<'_, Db> {
         let messages = messages.min(MAX_TURN_BYTES / self.variant.note_bytes);
         let work = self.work_for(side, messages)?;
         if side == Side::ByHand {
-            return ledger::run_loop(self.loop_pool, work, self.server).await;
+            let checkout = self.variant.checkout;
+            return ledger::run_loop(self.loop_pool, checkout, work, self.server).await;
         }
         let stopwatch = Stopwatch::start(self.server)?;
         self.deliver(work).await?;
