@@ -15,16 +15,16 @@ use crate::fleet::{Fleet, Gate, INLINE, ORDERED, STORED, several_polls};
 /// The ways in which a copy meets a dead letter.
 #[derive(Debug, Clone, Copy)]
 enum Route {
-    Broker(HandlerSpec),
+    Broker(&'static HandlerSpec),
     Local { has_key: bool },
 }
 
 fn routes<Db: TestDatabase>() -> impl Iterator<Item = (&'static str, Route)> {
-    let snapshot = INLINE.isolation(Isolation::RepeatableRead);
+    let snapshot = const { &INLINE.isolation(Isolation::RepeatableRead) };
     let all = [
-        ("stored", Route::Broker(STORED)),
-        ("ordered", Route::Broker(ORDERED)),
-        ("inline", Route::Broker(INLINE)),
+        ("stored", Route::Broker(&STORED)),
+        ("ordered", Route::Broker(&ORDERED)),
+        ("inline", Route::Broker(&INLINE)),
         ("local", Route::Local { has_key: false }),
         ("local with a key", Route::Local { has_key: true }),
     ];
@@ -37,7 +37,7 @@ impl<Db: TestDatabase> Fleet<Db> {
     /// Starts an inbox, and has it reject the original of each id.
     async fn reject_originals(&self, route: Route, ids: &[String]) -> Running {
         let inbox = match route {
-            Route::Broker(spec) => self.inbox(spec),
+            Route::Broker(spec) => self.inbox(*spec),
             Route::Local { .. } => self
                 .builder(STORED)
                 .source("billing", SourceConfig::local()),
@@ -99,7 +99,7 @@ on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_replay_after_the_first_look_makes_the_copy_a_collision() {
         let fleet = Fleet::<Db>::new().await;
-        let (route, ids) = (Route::Broker(STORED), ["a-1".to_owned()]);
+        let (route, ids) = (Route::Broker(&STORED), ["a-1".to_owned()]);
         fleet.reject_originals(route, &ids).await.stop().await;
 
         // The first gate puts two messages into one batch. The second stops between their commit and the dead letter.
