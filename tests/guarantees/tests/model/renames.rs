@@ -24,6 +24,9 @@ use inbox_runtime::{
 
 use crate::process::{Process, Script};
 
+const PRODUCTION: &str = include_str!("../../../../inbox-runtime/docs/guide/production.md");
+const LOCAL: &str = include_str!("../../../../inbox-runtime/docs/guide/local-messages.md");
+
 const HOUR: Duration = Duration::from_hours(1);
 
 /// The types of the handlers: with a step, with its own idempotency key in stored mode, and with a hook.
@@ -209,8 +212,15 @@ impl<Db: TestDatabase> Service<Db> {
             self.sandbox.until_count(0, &running).await;
         }
         self.world.lock().unwrap().is_fixed = false;
-        let open = format!("inbox_dead_letters WHERE {of_consumer} AND status = 'open'");
-        assert_eq!(self.sandbox.count(&open).await, 0);
+    }
+
+    /// Runs the chapter's query for the work that `billing` has left.
+    async fn left(&self, chapter: &str) -> i64 {
+        let mut blocks = chapter.split("```").filter_map(|it| it.strip_prefix("sql"));
+        let query = blocks.find(|it| it.contains("inbox_dead_letters")).unwrap();
+        self.sandbox
+            .number(&query.replace("'mail'", "'billing'"))
+            .await
     }
 
     async fn assert_each_once(&self, rounds: &[&str]) {
@@ -243,6 +253,7 @@ on_each_database_tiered!(
         service.publish("billing", "delayed", HOUR).await;
         service.until_failed(1).await;
         running.stop().await;
+        assert_eq!(service.left(LOCAL).await, 6);
 
         let running = new().start().await;
         service.publish("payments", "new", Duration::ZERO).await;
@@ -263,6 +274,7 @@ on_each_database_tiered!(
         service.sandbox.run(&due).await;
         service.finish("payments").await;
         service.finish("billing").await;
+        assert_eq!(service.left(LOCAL).await, 0);
         running.stop().await;
         service.assert_each_once(&["old", "delayed", "new", "back"]).await;
     }
@@ -292,6 +304,8 @@ on_each_database_tiered!(
             assert!(alert.contains(advice) && !alert.contains("reassign"), "{alert}");
         }
         service.kill(billing::register(service.reading("empty"))).await;
+        let done = service.sandbox.count("inbox_messages WHERE status = 'done'").await;
+        assert_eq!(service.left(PRODUCTION).await, 3 - done, "leased rows count");
         renamed.stop().await;
 
         // After the rollback, it is the new name that needs the separate process.
@@ -306,6 +320,7 @@ on_each_database_tiered!(
         let separate = billing::register(service.reading("empty")).start().await;
         service.send("again").await;
         service.finish("billing").await;
+        assert_eq!(service.left(PRODUCTION).await, 0);
         separate.stop().await;
         service.finish("payments").await;
         renamed.stop().await;
