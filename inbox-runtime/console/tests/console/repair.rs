@@ -178,13 +178,18 @@ on_each_database_tiered!(
             output
         }
 
+        /// Runs the query of step 1.
+        async fn unfinished(&self) -> i64 {
+            self.sandbox.number(blocks("The steps", "sql")[0]).await
+        }
+
         /// Takes steps 4 and 5.
         async fn deploy_and_replay(&self, source: impl Fn() -> SourceConfig) -> Running {
             let refused = self.inbox(source()).build().await.unwrap_err().to_string();
             assert!(refused.contains("Repairing a wrong id"), "{refused}");
             self.run(&refused).await;
             let running = self.inbox(source()).start().await;
-            self.run(blocks("The steps", "sh")[1]).await;
+            self.run(blocks("The steps", "sh")[0]).await;
             self.until_idle().await;
             running
         }
@@ -193,8 +198,9 @@ on_each_database_tiered!(
         async fn assert_repaired(&self, running: Running) {
             self.until_idle().await;
             running.stop().await;
-            let lists = self.run(blocks("The steps", "sh")[2]).await;
-            assert!(!lists.contains("gym"), "{lists}");
+            let list = self.run(blocks("The steps", "sh")[1]).await;
+            assert!(!list.contains("gym"), "{list}");
+            assert_eq!(self.unfinished().await, 0);
             let mut ledger = self.sandbox.ledger().await;
             ledger.sort();
             assert_eq!(ledger, Vec::from_iter(self.events.lock().unwrap().clone()));
@@ -227,16 +233,16 @@ on_each_database_tiered!(
             publish(0..24, 1);
             publish(0..24, 2);
             gym.until_idle().await;
-            assert!(!gym.run(blocks("The steps", "sh")[0]).await.contains("gym"));
             running.stop().await;
+            assert_eq!(gym.unfinished().await, 0);
             assert_eq!(gym.sandbox.ledger_total().await, 8);
             let case = gym.case(gym.newest_letter().await, "Different events").await;
             assert!(case.contains(GUIDE.lines().next().unwrap().trim_start_matches("# ")), "{case}");
 
             // These wait at the broker: retries of applied and of dead-lettered events, and new ones.
             publish(0..30, 3);
-            gym.sandbox.run(&adapted::<Db>(blocks("The steps", "sql")[0])).await;
-            assert_eq!(gym.sandbox.texts(blocks("If the handler has steps", "sql")[1]).await, [""; 0]);
+            gym.sandbox.run(&adapted::<Db>(blocks("The steps", "sql")[1])).await;
+            assert_eq!(gym.sandbox.texts(blocks("Calls that were made", "sql")[0]).await, [""; 0]);
             let running = gym.deploy_and_replay(|| gym.source(RIGHT).retries_vary(true)).await;
             publish(0..30, 4);
             gym.assert_repaired(running).await;
@@ -258,42 +264,47 @@ on_each_database_tiered!(
             }
             running.stop().await;
 
-            let (commands, steps) = (blocks("Originals that never", "sh"), blocks("If the handler has steps", "sql"));
+            let (commands, scripts) = (blocks("Originals that never", "sh"), blocks("Originals that never", "sql"));
+            assert_ne!(gym.unfinished().await, 0);
             gym.run(commands[0]).await;
-            for sql in [blocks("The steps", "sql")[0], blocks("Originals that never", "sql")[0], steps[0]] {
+            assert_eq!(gym.unfinished().await, 0);
+            assert_eq!(gym.sandbox.texts(blocks("Calls that were made", "sql")[0]).await, [""; 0]);
+            for sql in [blocks("The steps", "sql")[1], scripts[0], scripts[1]] {
                 gym.sandbox.run(&adapted::<Db>(sql)).await;
             }
-            assert_eq!(gym.sandbox.texts(steps[1]).await, [""; 0]);
             let running = gym.deploy_and_replay(|| gym.source(RIGHT).retries_vary(true)).await;
             gym.run(commands[1]).await;
             for event in gym.events.lock().unwrap().iter() {
                 gym.sandbox.publish(booking(event, event.split(' ').next().unwrap(), 3));
             }
+            gym.until_idle().await;
+
+            // A second pass through the chapter must not import a dead letter that has its right id.
+            gym.send("late", "m-1", 1, Some(RejectedAfterTheCall)).await;
+            gym.sandbox.run(&adapted::<Db>(scripts[0])).await;
+            gym.run(commands[1]).await;
             gym.assert_repaired(running).await;
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_retry_that_has_replaced_its_original_is_finished_before_the_others() {
+    async fn an_event_whose_call_was_made_under_the_wrong_id_is_completed_by_hand() {
         let gym = Gym::new(false).await;
         let running = gym.inbox(gym.source(WRONG)).start().await;
         gym.send("e-1", "m-1", 1, Some(Failure::RejectedAfterTheCall)).await;
         gym.run("inbox dead-letters discard 1 --forget").await;
         gym.send("e-1", "m-1", 2, None).await;
         let retry = gym.newest_letter().await;
-        gym.send("e-1", "m-1", 3, None).await;
         gym.send("e-2", "m-1", 1, None).await;
         running.stop().await;
 
-        assert_eq!(gym.sandbox.texts(blocks("If the handler has steps", "sql")[1]).await, ["m-1"]);
-        gym.sandbox.run("INSERT INTO inbox_processed_messages (consumer_name, message_id) VALUES ('gym', 'e-1')").await;
+        assert_eq!(gym.sandbox.texts(blocks("Calls that were made", "sql")[0]).await, ["m-1"]);
+        gym.sandbox.run("INSERT INTO ledger (account, amount, msg_id) VALUES ('m-1', 1, 'e-1')").await;
+        gym.run(&format!("inbox dead-letters discard {retry}")).await;
+        gym.sandbox.run(&adapted::<Db>(blocks("The steps", "sql")[1])).await;
+        gym.publish("e-1", "m-1", 3);
         let source = || gym.source(RIGHT).retries_vary(true);
-        gym.run(&gym.inbox(source()).build().await.unwrap_err().to_string()).await;
-        let running = gym.inbox(source()).start().await;
-        gym.run(&format!("inbox dead-letters replay {retry} --force")).await;
-        gym.until_idle().await;
-        gym.run(blocks("The steps", "sh")[1]).await;
-        gym.assert_repaired(running).await;
+        gym.assert_repaired(gym.deploy_and_replay(source).await).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -307,7 +318,7 @@ on_each_database_tiered!(
 
         let scoped = "concat('v2/', event_id)";
         assert!(GUIDE.contains(scoped) && GUIDE.contains(r#".id_scope("v2")"#));
-        let import = blocks("The steps", "sql")[0].replacen("event_id", scoped, 1);
+        let import = blocks("The steps", "sql")[1].replacen("event_id", scoped, 1);
         gym.sandbox.run(&adapted::<Db>(&import)).await;
         let source = || gym.source(RIGHT).id_scope("v2").retries_vary(true);
         gym.assert_repaired(gym.deploy_and_replay(source).await).await;
