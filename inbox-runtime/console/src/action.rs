@@ -16,7 +16,8 @@ use crate::format::list;
 
 const COPIES_IGNORED: &str = "Later copies are ignored, even if you fix the handler and have the message resent. To let \
     them run, discard with `--forget`.";
-const EVENTS_LOST: &str = "Some of these have another message's id. Each that is a separate event, and not a retry, is lost.";
+const EVENTS_LOST: &str =
+    "A message whose id is taken may be a separate event, and not a retry. If so, it is lost.";
 const CLAIMS_EXPIRED: &str = "If a copy of one of these was processed longer ago than the retention period, it is applied again.";
 const RETRIES_RUN: &str = "A message whose id is taken gets its id read again. Some may be the producer's retries of \
     events that already ran. Unless you have followed \"Repairing a wrong id\" in the guide, those run a second time, with \
@@ -114,26 +115,33 @@ impl Action {
         admin: &Admin<Db>,
     ) -> Result<Vec<String>, AdminError> {
         use DeadLetterReason::{Blocked, Collision};
-        let has_taken_ids = async |filter| {
-            let causes = admin.dead_letters().causes(filter).await;
-            causes.map(|all| {
-                all.iter()
-                    .any(|it| matches!(it.reason, Collision | Blocked))
-            })
-        };
-        let warnings: &[_] = match self {
+        let (letters, mut reasons) = (admin.dead_letters(), Vec::new());
+        match self {
             Self::Rows(RowAction::ForceReplay { .. }, ids) => return force_risks(admin, ids).await,
-            Self::DiscardAll(filter) if has_taken_ids(filter).await? => {
-                &[EVENTS_LOST, COPIES_IGNORED]
+            Self::Rows(RowAction::Discard | RowAction::Forget, ids) => {
+                for &id in ids {
+                    // The action reports a dead letter that is gone.
+                    reasons.extend(letters.entry(id).await.map(|it| it.reason));
+                }
             }
-            Self::DiscardAll(_) | Self::Rows(RowAction::Discard, _) => &[COPIES_IGNORED],
-            Self::ForgetAll(filter) if has_taken_ids(filter).await? => &[EVENTS_LOST],
+            Self::DiscardAll(all) | Self::ForgetAll(all) | Self::ForceReplayAll(all) => {
+                reasons.extend(letters.causes(all).await?.iter().map(|it| it.reason));
+            }
+            _ => {}
+        }
+        let is_taken = reasons.contains(&Collision) || reasons.contains(&Blocked);
+        let keeps_record = matches!(
+            self,
+            Self::DiscardAll(_) | Self::Rows(RowAction::Discard, _)
+        );
+        let warnings: &[_] = match self {
             Self::ForceReplayAll(filter) if !filter.names_cause() => &[CLAIMS_EXPIRED],
             // The purge keeps the claims that these would meet.
-            Self::ForceReplayAll(filter) if has_taken_ids(filter).await? => {
-                &[RETRIES_RUN, STILL_TAKEN]
-            }
+            Self::ForceReplayAll(_) if is_taken => &[RETRIES_RUN, STILL_TAKEN],
             Self::ForceReplayAll(_) => &[CLAIMS_EXPIRED, RETRIES_RUN, STILL_TAKEN],
+            _ if is_taken && keeps_record => &[EVENTS_LOST, COPIES_IGNORED],
+            _ if is_taken => &[EVENTS_LOST],
+            _ if keeps_record => &[COPIES_IGNORED],
             _ => &[],
         };
         Ok(Vec::from_iter(warnings.iter().map(ToString::to_string)))

@@ -19,6 +19,7 @@ use inbox_core::{BoxError, MessageId, Place};
 use super::outcome::retry_delay;
 use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::context::Context;
+use crate::db::DeadLetterReason::{Blocked, Collision, Late};
 use crate::db::{
     ClaimKey, Content, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, InboxDatabase,
     NewMessage, OutboxMessage, Position, PublishOutcome, Session, StoreOutcome, StoredKey,
@@ -306,26 +307,21 @@ async fn store<Db: InboxDatabase>(
     for (&(local, key), outcome) in batch.iter().zip(outcomes) {
         let (reason, text) = match outcome {
             StoreOutcome::Stored => continue,
-            StoreOutcome::Late => (DeadLetterReason::Late, FailureText::new(LATE)),
-            StoreOutcome::Known(copy) => match (copy.is_dead, copy.difference) {
-                (true, Some(how)) => (
-                    DeadLetterReason::Blocked,
-                    TakenBy::DeadLetter(how).explain(),
-                ),
-                (false, Some(how)) => {
-                    (DeadLetterReason::Collision, TakenBy::Message(how).explain())
-                }
-                (is_dead, None) => {
-                    if is_dead {
-                        let letters = session.dead_letters();
-                        letters
-                            .take_copy(key, consumer, local.content, false)
-                            .await?;
-                    }
-                    unstored.push(local.unstored(None));
-                    continue;
-                }
+            StoreOutcome::Late => (Late, FailureText::new(LATE)),
+            StoreOutcome::Known(copy) if let Some(how) = copy.difference => match copy.is_dead {
+                true => (Blocked, TakenBy::DeadLetter(how).explain()),
+                false => (Collision, TakenBy::Message(how).explain()),
             },
+            StoreOutcome::Known(copy) => {
+                if copy.is_dead {
+                    let letters = session.dead_letters();
+                    letters
+                        .take_copy(key, consumer, local.content, false)
+                        .await?;
+                }
+                unstored.push(local.unstored(None));
+                continue;
+            }
         };
         let mut letter = local.letter(reason, &text);
         letter.created_at = key.created_at;

@@ -28,7 +28,7 @@ impl TakenBy {
         };
         FailureText::new(format_args!(
             "a message with the same id and a different {part} {event}, so this one was not applied; \
-             `inbox dead-letters show` lists what you can do"
+             `inbox dead-letters show ID` lists what you can do"
         ))
     }
 }

@@ -157,8 +157,8 @@ async fn the_printed_commands_apply_each_event_once() {
         ),
         (
             "dead-letters discard 1",
-            ["copies are ignored", "--forget"],
-            "is lost",
+            ["is lost", "copies are ignored"],
+            "twice",
         ),
         (
             "dead-letters discard --all --consumer billing",

@@ -9,12 +9,12 @@ use crate::admin::AdminError;
 use crate::db::{DeadLetterEntry, DeadLetterReason, Holder};
 use crate::wording::shell_word;
 
-const REPAIR: &str =
-    "Follow \"Repairing a wrong id\" in the guide (`inbox_runtime::guide::repairing_ids`).";
+const REPAIR: &str = "Follow \"Repairing a wrong id\": https://docs.rs/inbox-runtime/latest/inbox_runtime/guide/repairing_ids/";
 const REPUBLISH: &str =
-    "Correct the publisher's `.id(..)`, and publish each of these events again under its own id.";
+    "Correct the publisher's `.id(..)`. Publish each event that was not applied under its own id.";
 const REUSED: &str =
     "The id is normally unique, but the producer has reused it for this one other event.";
+const FROM_NOW_ON: &str = "`retries_vary(true)` on the source drops such retries from now on.\n";
 const LOST: &str = "If it is another event, that event is lost.";
 const TWICE: &str = "If it is a retry of an applied event, that event is applied twice.";
 const SHARED: &str = "If it is another event, it reuses the first one's saved call results, and never makes those calls.";
@@ -130,7 +130,7 @@ fn cases(facts: &Facts, is_local: bool) -> Vec<String> {
     );
     let same_event = match blocked_by {
         Some(other) => format!(
-            "The id is right, and this is a retry of the event in dead letter {other}.\n\
+            "The id is right, and this is the same event as dead letter {other}.\n\
              Fix what made that one fail. Then run:\n\
              {discard_it}\ninbox dead-letters replay {other}\n{LOST}"
         ),
@@ -142,8 +142,9 @@ fn cases(facts: &Facts, is_local: bool) -> Vec<String> {
         ),
         None => format!(
             "The id is right, and the producer changed the message when it sent the same event again.\n\
-             Check in your own data that this event was applied. Then run:\n\
-             {discard_it}\n{LOST}"
+             {}Once your own data shows that this event was applied, run:\n\
+             {discard_it}\n{LOST}",
+            if is_local { "" } else { FROM_NOW_ON }
         ),
     };
     let other_event = match blocked_by {
@@ -155,8 +156,8 @@ fn cases(facts: &Facts, is_local: bool) -> Vec<String> {
         ),
         _ if shares_steps || !force_runs(facts) => format!(
             "{REUSED}\n\
-             It needs its own id. Check with the provider that its calls were not made, have it sent again, and run:\n\
-             {discard_it}\n{TWICE}"
+             Have it sent again under its own id, or complete it by hand if it has made an external call. Then run:\n\
+             {discard_it}\nIf it is only a retry, sending it again applies the event twice."
         ),
         _ if has_first(facts) && !facts.traces.may_have_own_step => format!(
             "{REUSED}\n\

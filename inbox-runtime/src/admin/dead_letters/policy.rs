@@ -70,7 +70,7 @@ const COMMITTED: &str =
     "its handler committed the transaction, so some or all of its writes may already exist";
 const ESCAPED: &str =
     "its handler wrote outside the transaction, so some or all of its writes may already exist";
-const EXPIRED: &str = "a copy may have been processed so long ago that its claim has expired, a risk that \
+const EXPIRED: &str = "a copy may have been processed under a claim that is now older than the retention, a risk that \
     `replay --all --force` accepts for many at a time";
 const FORCED: &str =
     "another message with its id was processed, and an earlier forced replay has failed";

@@ -429,7 +429,7 @@ fn columns<Db: Dialect>() -> String {
     .map(as_micros::<Db>);
     format!(
         "id, source, consumer_name, message_id, tenant, message_type, handler, reason, failure, replayed_by, attempts, \
-         replays, rerun, recipients, cause, length(payload) AS payload_bytes, status, \
+         replays, rerun, recipients, length(payload) AS payload_bytes, status, \
          CASE WHEN {IS_OPEN_LETTER} THEN 1 WHEN {IS_CLOSED_LETTER} THEN 0 END AS is_open, \
          CASE WHEN {IS_NOT_ERASED} THEN 0 ELSE 1 END AS is_erased, {}",
         times.join(", "),
@@ -462,7 +462,6 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         message_id: stored_id.map(|id| without_tenant(&id, tenant.as_deref())),
         tenant,
         valid_id,
-        cause: row.optional_text("cause")?,
         is_open: is_open == 1,
         message_type: row.optional_text("message_type")?,
         handler: row.optional_text("handler")?,

@@ -103,7 +103,7 @@ on_each_database_tiered!(
             );
             assert!(
                 entry.failure.contains("different payload")
-                    && entry.failure.contains("`inbox dead-letters show`"),
+                    && entry.failure.contains("`inbox dead-letters show ID`"),
                 "{}",
                 entry.failure
             );

@@ -640,7 +640,7 @@ on_each_database_tiered!(
             if reason != DeadLetterReason::Collision {
                 let error = dead_letters.replay(id).await.unwrap_err();
                 assert!(matches!(error, AdminError::NeedsForce { .. }), "{error:?}");
-                for word in [&id.to_string(), reason.as_str(), "force_replay"] {
+                for word in [&id.to_string(), reason.as_str(), "--force"] {
                     assert!(error.to_string().contains(word), "{error}");
                 }
             }

@@ -77,9 +77,6 @@ pub struct DeadLetterEntry {
     /// The id and tenant under which the message is claimed, if they are valid.
     #[serde(skip)]
     pub(in crate::db) valid_id: Option<MessageId>,
-    /// The id of its cause, unless it was erased.
-    #[serde(skip)]
-    pub(crate) cause: Option<String>,
     #[serde(skip)]
     pub(in crate::db) is_open: bool,
 }
