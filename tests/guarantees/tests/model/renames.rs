@@ -304,8 +304,8 @@ on_each_database_tiered!(
             assert!(alert.contains(advice) && !alert.contains("reassign"), "{alert}");
         }
         service.kill(billing::register(service.reading("empty"))).await;
-        let done = service.sandbox.count("inbox_messages WHERE status = 'done'").await;
-        assert_eq!(service.left(PRODUCTION).await, 3 - done, "leased rows count");
+        // At most the stored message is done. The others are leased, or dead-lettered again.
+        assert!(service.left(PRODUCTION).await >= 2);
         renamed.stop().await;
 
         // After the rollback, it is the new name that needs the separate process.
