@@ -18,11 +18,13 @@ const COPIES_IGNORED: &str = "Later copies are ignored, even if you fix the hand
     them run, discard with `--forget`.";
 const EVENTS_LOST: &str =
     "A message whose id is taken may be a separate event, and not a retry. If so, it is lost.";
-const CLAIMS_EXPIRED: &str = "If a copy of one of these was processed longer ago than the retention period, it is applied again.";
+const CLAIMS_EXPIRED: &str = "If a copy of one of these was processed longer ago than the retention period, it is \
+    applied again.";
 const RETRIES_RUN: &str = "A message whose id is taken gets its id read again. Some may be the producer's retries of \
     events that already ran. Unless you have followed \"Repairing a wrong id\" in the guide, those run a second time, with \
     their external calls.";
-const STILL_TAKEN: &str = "If the source has `retries_vary`, a message whose id is still taken is dropped, so correct the id first.";
+const STILL_TAKEN: &str = "If the source has `retries_vary`, a message whose id is still taken is dropped, so \
+    correct the id first.";
 
 #[derive(Debug)]
 pub(super) enum Action {

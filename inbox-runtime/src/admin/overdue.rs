@@ -211,8 +211,8 @@ fn unmatched(
         false => String::new(),
     };
     let remedy = format!(
-        "start a version that does, or if the source or type was renamed, run `inbox waiting reassign --consumer {consumer} \
-         --source {}{of_type} {change}`{retiring}",
+        "start a version that does, or if the source or type was renamed, run `inbox waiting reassign \
+         --consumer {consumer} --source {}{of_type} {change}`{retiring}",
         shell_word(source)
     );
     Some((what, remedy))

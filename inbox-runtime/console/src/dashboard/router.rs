@@ -242,8 +242,8 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         form.add(&to_bytes(body, MAX_FORM_BYTES).await.unwrap_or_default());
         if !token.accepts(&request.headers, form.get("token")) {
             return Err(forbidden(
-                "the CSRF check failed; reload the page, and make sure that cookies are enabled, and that any proxy forwards \
-                 the `Host` header",
+                "the CSRF check failed; reload the page, and make sure that cookies are enabled, and that any \
+                 proxy forwards the `Host` header",
             ));
         }
         change(&self.admin, page_request, &form, by.to_owned()).await

@@ -66,7 +66,7 @@ enum Failure {
     RejectedBeforeTheCall,
     RejectedInTheCall,
     RejectedAfterTheCall,
-    WaitsAfterTheCall,
+    Parked,
 }
 
 /// The payment provider, and the handler's bug.
@@ -81,9 +81,7 @@ impl World {
     fn fail(&self, point: Failure) -> Result<(), HandlerError> {
         match point {
             _ if self.failure != Some(point) => Ok(()),
-            Failure::WaitsAfterTheCall => {
-                Err(HandlerError::retry_after(Duration::from_hours(1), "later"))
-            }
+            Failure::Parked => Err(HandlerError::retry_after(Duration::from_hours(1), "later")),
             _ => Err(HandlerError::reject("a bug")),
         }
     }
@@ -107,7 +105,7 @@ on_each_database_tiered!(
         };
         steps.run("charge", charge).await?;
         fail(Failure::RejectedAfterTheCall)?;
-        fail(Failure::WaitsAfterTheCall)?;
+        fail(Failure::Parked)?;
         let order = OrderPlaced { account: booking.member, amount: 1 };
         bill!(Db, order, booking.event_id, steps.begin().await);
         Ok(())
@@ -255,7 +253,7 @@ on_each_database_tiered!(
         for is_stored in [false, true] {
             let gym = Gym::new(is_stored).await;
             let running = gym.inbox(gym.source(WRONG)).start().await;
-            for failure in [RejectedBeforeTheCall, RejectedInTheCall, RejectedAfterTheCall, WaitsAfterTheCall] {
+            for failure in [RejectedBeforeTheCall, RejectedInTheCall, RejectedAfterTheCall, Parked] {
                 let member = &format!("{failure:?}");
                 gym.send(&format!("{member} 1"), member, 1, Some(failure)).await;
                 for (event, sent_at) in [(1, 2), (2, 1), (2, 2)] {
