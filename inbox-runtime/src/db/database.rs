@@ -44,7 +44,7 @@ use super::worker::durability::{Replication, Server};
 /// use inbox_runtime::schema::MigrationError;
 /// use inbox_runtime::InboxDatabase;
 ///
-/// async fn set_up<Db: InboxDatabase>(pool: &sqlx::Pool<Db>) -> Result<Vec<String>, MigrationError> {
+/// async fn set_up<Db: InboxDatabase>(pool: &sqlx::Pool<Db>) -> Result<(), MigrationError> {
 ///     inbox_runtime::migrate(pool).await
 /// }
 /// ```

@@ -15,7 +15,7 @@ use crate::db::values::status::{IS_CLAIMED, IS_WAITING};
 
 /// The waiting messages that [`Messages::reassign`](crate::admin::Messages::reassign) moves, and where they go.
 ///
-/// They keep their consumer. To change that, see [Renaming a consumer](crate::guide::production#renaming-a-consumer).
+/// They always keep their consumer, even if you have [renamed it](crate::guide::production#renaming-a-consumer).
 ///
 /// # Examples
 ///
@@ -105,7 +105,7 @@ impl fmt::Display for Reassignment {
 pub struct ReassignReport {
     /// The number of messages that were moved.
     pub moved: u64,
-    /// The number of messages that were left, because they have no id yet, and the new source would give them another one.
+    /// The number of messages that were left, because they have no id yet, and the new source would read another one.
     ///
     /// Finish them with a version that still has their handler, or [dead-letter](crate::admin::Messages::dead_letter)
     /// them.
