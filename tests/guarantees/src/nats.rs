@@ -117,7 +117,7 @@ impl TestStream {
         }
     }
 
-    /// Creates the consumer.
+    /// Creates or edits the consumer, or the one that the settings name in `durable_name`.
     pub async fn make_consumer(&self, settings: Value) {
         let usual = json!({
             "durable_name": CONSUMER,
@@ -127,10 +127,9 @@ impl TestStream {
         });
         let config = merged(usual, &settings);
         let body = json!({ "stream_name": self.name, "config": config });
-        let verb = if config["durable_name"].is_string() {
-            format!("CONSUMER.DURABLE.CREATE.{}.{CONSUMER}", self.name)
-        } else {
-            format!("CONSUMER.CREATE.{}.{CONSUMER}", self.name)
+        let verb = match config["durable_name"].as_str() {
+            Some(name) => format!("CONSUMER.DURABLE.CREATE.{}.{name}", self.name),
+            None => format!("CONSUMER.CREATE.{}.{CONSUMER}", self.name),
         };
         self.ask(&verb, &body).await;
     }

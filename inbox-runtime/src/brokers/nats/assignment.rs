@@ -304,19 +304,6 @@ impl Consumer {
     }
 
     fn delivery(&self, message: Message, delivered: Delivered) -> Delivery {
-        let max_deliver = self.info.max_deliver();
-        if max_deliver.is_some_and(|limit| delivered.times >= limit) {
-            log_limited!(
-                error,
-                &self.id.name,
-                stream = %self.id.stream,
-                consumer = %self.id.name,
-                sequence = delivered.sequence,
-                deliveries = delivered.times,
-                "this is the message's last delivery, so the server will not redeliver it if it is not acked; raise \
-                 the consumer's `max_deliver`, or make it unlimited"
-            );
-        }
         let headers = message.headers.as_ref().map(message::read);
         let headers = headers.unwrap_or_default();
         let mut envelope = message::envelope(&message.subject, message.payload, headers);

@@ -1,11 +1,13 @@
 //! The server's configuration of a consumer and its stream, and checks for settings that would lose messages.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use inbox_core::adapter::{Capabilities, ConsumerLimits};
+use inbox_core::adapter::Capabilities;
 use serde_json::Value;
 
 use super::declaration::{ACK_WAIT, ConsumerDeclaration};
+use super::filters::{filters, have_same_filters};
 
 #[derive(Debug, Clone)]
 pub(super) struct ConsumerInfo {
@@ -57,10 +59,6 @@ impl ConsumerInfo {
         duration(&self.consumer["max_expires"])
     }
 
-    pub(super) fn max_deliver(&self) -> Option<u64> {
-        positive(&self.consumer["max_deliver"])
-    }
-
     /// Applies the server's settings to the source's capabilities.
     pub(super) fn refine(
         &self,
@@ -70,10 +68,6 @@ impl ConsumerInfo {
     ) -> Capabilities {
         if !is_extended {
             capabilities.settle_window = Some(self.ack_wait());
-        }
-        if self.max_deliver().is_some() {
-            // Each nack would use up a delivery, so retries wait in memory or are parked.
-            capabilities.max_delay = None;
         }
         // An unacked message returns only after `ack_wait`, and the server delivers later ones meanwhile.
         capabilities.redelivers_in_order = positive(&self.consumer["max_ack_pending"]) == Some(1);
@@ -134,18 +128,31 @@ impl ConsumerInfo {
         }
     }
 
+    /// Begins the advice to change a setting that cannot be edited.
+    pub(super) fn recreate(&self) -> &'static str {
+        // By default, a new consumer reads the whole stream, including messages that have no claim.
+        match self.stream["retention"].as_str() {
+            Some("limits" | "workqueue") => {
+                "recreate it, starting at its first unprocessed message,"
+            }
+            // An Interest stream deletes the messages that only a deleted consumer was waiting for.
+            _ => {
+                "before you delete it, create a replacement that starts at its first unprocessed message,"
+            }
+        }
+    }
+
     /// Describes the settings that would lose messages or prevent their delivery.
     pub(super) fn problems(
         &self,
         name: &str,
         declared: Option<&ConsumerDeclaration>,
-        limits: &ConsumerLimits,
+        prefetch: NonZeroUsize,
     ) -> Vec<String> {
         let consumer = &self.consumer;
         let mut problems = Vec::new();
         let mut wrong = |what: String| problems.push(format!("the consumer `{name}` {what}"));
-        // By default, a new consumer reads the whole stream, including messages that have no claim.
-        let recreate = "recreate it, starting at its first unprocessed message,";
+        let recreate = self.recreate();
         if consumer["deliver_subject"].is_string() {
             wrong(format!(
                 "is a push consumer (`deliver_subject`); {recreate} as a pull consumer"
@@ -187,23 +194,31 @@ impl ConsumerInfo {
                  that setting, and use the prefetch to limit the messages in flight"
             ));
         }
-        if let Some(limit) = self.max_deliver()
-            && limit <= u64::from(limits.max_attempts)
-        {
+        // No limit is safe, because JetStream has no dead-letter queue, and the backlog omits such a message.
+        if let Some(limit) = positive(&consumer["max_deliver"]) {
             wrong(format!(
-                "delivers a message at most {limit} times (`max_deliver`), but handlers try it up to {} times \
-                 (`max_attempts`), and a message that reaches the limit is neither redelivered nor dead-lettered; \
-                 set `max_deliver` to -1 (unlimited), or well above `max_attempts`",
-                limits.max_attempts
+                "delivers a message at most {limit} times, and each restart uses up a delivery of every prefetched \
+                 message, so healthy messages could stay unprocessed for good; edit the consumer: set `max_deliver` \
+                 to -1, and remove any `backoff`"
             ));
         }
         if let Some(limit) = positive(&consumer["max_ack_pending"])
-            && usize::try_from(limit).is_ok_and(|limit| limit < limits.prefetch.get())
+            && usize::try_from(limit).is_ok_and(|limit| limit < prefetch.get())
         {
             wrong(format!(
-                "allows at most {limit} unacked messages (`max_ack_pending`), which is less than the prefetch of {}; \
-                 raise `max_ack_pending`, or lower `.prefetch(..)`",
-                limits.prefetch
+                "allows at most {limit} unacked messages (`max_ack_pending`), which is less than the prefetch of \
+                 {prefetch}; raise `max_ack_pending`, or lower `.prefetch(..)`"
+            ));
+        }
+        if let Some(declared) = declared.map(|declared| declared.config(name))
+            && !have_same_filters(&declared, consumer, &self.stream)
+        {
+            wrong(format!(
+                "already exists and receives the subjects {:?} instead of the declared {:?}; editing its filter skips \
+                 the earlier messages of new subjects, so follow \"Changing a filter\" in the guide, or declare the \
+                 existing filter",
+                Vec::from_iter(filters(consumer)),
+                Vec::from_iter(filters(&declared))
             ));
         }
         let differences = declared.map(|declared| declared.differences(consumer));
@@ -229,8 +244,6 @@ fn positive(limit: &Value) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::num::{NonZeroU32, NonZeroUsize};
-
     use serde_json::json;
 
     use super::*;
@@ -238,10 +251,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    fn limits() -> ConsumerLimits {
-        let prefetch = NonZeroUsize::new(8).unwrap();
-        ConsumerLimits::new(prefetch, Duration::from_secs(30), 5)
-    }
+    const PREFETCH: NonZeroUsize = NonZeroUsize::new(8).unwrap();
 
     /// Returns the declared consumer as a server would report it, with the settings in `more` applied.
     fn found(declaration: &ConsumerDeclaration, more: &Value) -> ConsumerInfo {
@@ -260,30 +270,28 @@ mod tests {
             .filter("a")
             .deliver_from(DeliverFrom::Sequence(7))
             .ack_wait(Duration::from_secs(5))
-            .max_ack_pending(100)
-            .max_deliver(NonZeroU32::new(50).unwrap());
+            .max_ack_pending(100);
         for declaration in [ConsumerDeclaration::new(), all.clone()] {
             let problems =
-                found(&declaration, &json!({})).problems("billing", Some(&declaration), &limits());
+                found(&declaration, &json!({})).problems("billing", Some(&declaration), PREFETCH);
             assert_eq!(problems, Vec::<String>::new());
         }
-        // Settings that are not declared may have any value.
+        // Other settings than the filter may have any value unless they are declared.
         let problems = found(&all, &json!({})).problems(
             "billing",
-            Some(&ConsumerDeclaration::new()),
-            &limits(),
+            Some(&ConsumerDeclaration::new().filter("a")),
+            PREFETCH,
         );
         assert_eq!(problems, Vec::<String>::new());
         let problems = found(&ConsumerDeclaration::new(), &json!({})).problems(
             "billing",
             Some(&all),
-            &limits(),
+            PREFETCH,
         );
-        assert_eq!(problems.len(), 6, "{problems:?}");
+        assert_eq!(problems.len(), 5, "{problems:?}");
         for says in [
-            "`filter_subject` is null instead of \"a\"",
+            r#"subjects [">"] instead of the declared ["a"]"#,
             "`ack_wait` is 30000000000 instead of 5000000000",
-            "`max_deliver` is -1 instead of 50",
         ] {
             assert!(
                 problems.iter().any(|problem| problem.contains(says)),
@@ -302,23 +310,23 @@ mod tests {
             (json!({"priority_groups": ["a"]}), "`priority_groups`"),
             (json!({"headers_only": true}), "headers_only"),
             (json!({"max_bytes": 100}), "100 bytes"),
-            (json!({"max_deliver": 5}), "5 times (`max_deliver`)"),
+            (json!({"max_deliver": 500}), "500 times"),
             (
                 json!({"max_ack_pending": 7}),
                 "7 unacked messages (`max_ack_pending`)",
             ),
         ] {
             let problems =
-                found(&ConsumerDeclaration::new(), &more).problems("billing", None, &limits());
+                found(&ConsumerDeclaration::new(), &more).problems("billing", None, PREFETCH);
             assert_eq!(problems.len(), 1, "{says}: {problems:?}");
             assert!(problems[0].contains(says), "{says}: {problems:?}");
         }
         for fine in [
-            json!({"max_deliver": 6, "max_ack_pending": 8}),
+            json!({"max_deliver": -1, "max_ack_pending": 8}),
             json!({"max_deliver": 0, "max_ack_pending": -1}),
         ] {
             let problems =
-                found(&ConsumerDeclaration::new(), &fine).problems("billing", None, &limits());
+                found(&ConsumerDeclaration::new(), &fine).problems("billing", None, PREFETCH);
             assert_eq!(problems, Vec::<String>::new());
         }
     }
@@ -342,7 +350,7 @@ mod tests {
                 let mut found = found(&ConsumerDeclaration::new(), &more);
                 found.stream["retention"] = retention.into();
                 assert!(found.loses_position().unwrap().contains(setting));
-                let problems = found.problems("billing", None, &limits());
+                let problems = found.problems("billing", None, PREFETCH);
                 assert_eq!(
                     problems.len(),
                     usize::from(is_refused),
@@ -400,14 +408,10 @@ mod tests {
     #[test]
     fn the_source_reports_the_server_limits() {
         let own = Capabilities::new().max_delay(DAY);
-        let unlimited =
-            found(&ConsumerDeclaration::new(), &json!({})).refine(own.clone(), false, None);
+        let unlimited = found(&ConsumerDeclaration::new(), &json!({})).refine(own, false, None);
         assert_eq!(unlimited.settle_window, Some(Duration::from_secs(30)));
         assert_eq!(unlimited.max_delay, Some(DAY));
         assert_eq!(unlimited.max_payload, Some(1024));
-        let limited = found(&ConsumerDeclaration::new(), &json!({"max_deliver": 50}))
-            .refine(own, false, None);
-        assert_eq!(limited.max_delay, None, "no delivery is wasted");
         let extended =
             found(&ConsumerDeclaration::new(), &json!({})).refine(Capabilities::new(), true, None);
         assert_eq!(extended.settle_window, None);

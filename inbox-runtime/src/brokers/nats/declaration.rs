@@ -1,6 +1,5 @@
 //! The consumer that a source declares.
 
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -11,8 +10,8 @@ pub(super) const ACK_WAIT: Duration = Duration::from_secs(30);
 /// The settings of a durable pull consumer that a source creates if it is missing.
 ///
 /// Pass it to [`JetStreamSource::declare`](crate::brokers::nats::JetStreamSource::declare). The source never changes an
-/// existing consumer, and fails to open if that consumer differs from a setting given here. Other settings are not
-/// compared.
+/// existing consumer, and fails to open if that consumer differs from a setting given here. The
+/// [filters](Self::filter) are compared even if you give none. Other settings are not compared.
 ///
 /// # Examples
 ///
@@ -28,7 +27,6 @@ pub struct ConsumerDeclaration {
     deliver_from: Option<DeliverFrom>,
     ack_wait: Option<Duration>,
     max_ack_pending: Option<u32>,
-    max_deliver: Option<NonZeroU32>,
 }
 
 /// The position in the stream at which a new consumer starts.
@@ -66,6 +64,9 @@ impl ConsumerDeclaration {
     ///
     /// Multiple filters must not overlap, and require NATS 2.10 or later.
     ///
+    /// An existing consumer must have the same filters, in any order. Filters that cover the whole stream, such as `>`,
+    /// count as none. To add, change or remove one, see [Changing a filter](crate::guide::sources#changing-a-filter).
+    ///
     /// # Examples
     ///
     /// ```
@@ -80,7 +81,9 @@ impl ConsumerDeclaration {
 
     /// Sets where in the stream the consumer starts. Defaults to the oldest message.
     ///
-    /// With any other position, a running source does not recreate a consumer that disappears, because that could skip
+    /// An existing consumer keeps its position, so removing this call does not bring the messages that it skipped.
+    ///
+    /// With a later position, a running source does not recreate a consumer that disappears, because that could skip
     /// messages. It stays down and reports the reason. If the stream is recreated, its sequence numbers start again, so
     /// remove a [`DeliverFrom::Sequence`] before the next start.
     ///
@@ -130,24 +133,6 @@ impl ConsumerDeclaration {
         self
     }
 
-    /// Sets how many times the server delivers a message. Defaults to unlimited.
-    ///
-    /// Prefer the default. A message that reaches the limit stays in the stream, but is neither redelivered nor
-    /// dead-lettered. The limit must be greater than the handlers' `max_attempts`.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use inbox_runtime::brokers::nats::ConsumerDeclaration;
-    /// let limit = std::num::NonZeroU32::new(100).unwrap();
-    /// let declaration = ConsumerDeclaration::new().max_deliver(limit);
-    /// ```
-    #[must_use]
-    pub const fn max_deliver(mut self, deliveries: NonZeroU32) -> Self {
-        self.max_deliver = Some(deliveries);
-        self
-    }
-
     /// Checks `ack_wait`, from which the source derives its timers. The server validates the other settings.
     pub(super) fn problem(&self, consumer: &str) -> Option<String> {
         let wait = self.ack_wait?;
@@ -175,7 +160,7 @@ impl ConsumerDeclaration {
             "ack_policy": "explicit",
             "replay_policy": "instant",
             "ack_wait": nanoseconds(self.ack_wait_or_default()),
-            "max_deliver": self.max_deliver.map_or(-1, |limit| i64::from(limit.get())),
+            "max_deliver": -1,
             "deliver_policy": "all",
         });
         if let Some(limit) = self.max_ack_pending {
@@ -197,20 +182,17 @@ impl ConsumerDeclaration {
         config
     }
 
-    /// Describes how an existing consumer differs from the declaration.
+    /// Describes how an existing consumer differs from the declaration, apart from its filters.
     pub(super) fn differences(&self, found: &Value) -> Vec<String> {
         let declared = self.config("");
         let stated = [
             ("ack_wait", self.ack_wait.is_some()),
             ("max_ack_pending", self.max_ack_pending.is_some()),
-            ("max_deliver", self.max_deliver.is_some()),
             ("deliver_policy", self.deliver_from.is_some()),
             (
                 "opt_start_seq",
                 matches!(self.deliver_from, Some(DeliverFrom::Sequence(_))),
             ),
-            ("filter_subject", self.filters.len() == 1),
-            ("filter_subjects", self.filters.len() > 1),
         ];
         let stated = stated.into_iter().filter(|(_, is_stated)| *is_stated);
         stated

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::connection::{ApiError, Connection, ConsumerId};
 use super::declaration::ConsumerDeclaration;
-use super::unreadable::filters;
+use super::filters::{ALL, filters};
 
 /// Describes how to create the consumer, if it is missing and would begin with a message from before `cutoff`.
 pub(super) async fn find(
@@ -50,7 +50,7 @@ pub(super) async fn find(
 
 fn remedy(id: &ConsumerId, config: &Value) -> String {
     let ConsumerId { stream, name } = id;
-    let filters = filters(config).into_iter().filter(|filter| *filter != ">");
+    let filters = filters(config).into_iter().filter(|filter| *filter != ALL);
     let filters = String::from_iter(filters.map(|filter| format!(" --filter '{filter}'")));
     format!(
         "the {id} does not exist; create it with the declared settings and `nats consumer add {stream} {name} --pull \

@@ -5,6 +5,7 @@ mod broker;
 mod connection;
 mod consumer;
 mod declaration;
+mod filters;
 mod gap;
 mod history;
 mod message;

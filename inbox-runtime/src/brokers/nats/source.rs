@@ -88,13 +88,11 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// - A [declared](Self::declare) consumer matches its declaration.
 /// - The inbox's retention is longer than the stream's `max_age`, or than a declared
 ///   [redelivery window](crate::SourceConfig::redelivery_window).
-/// - `max_deliver` is greater than the handlers' `max_attempts`.
+/// - `max_deliver` is unlimited. Each restart uses up a delivery of every prefetched message, and a message that
+///   reaches a limit is neither redelivered nor dead-lettered.
 ///
 /// If `STREAM.INFO` is denied, the stream is not checked, and you must declare the redelivery window. The source cannot
 /// work without `CONSUMER.INFO`, because it needs the consumer's `ack_wait`.
-///
-/// Prefer an unlimited `max_deliver`, because every crash uses up a delivery. With a limit, retries wait in memory or
-/// are parked instead of being nacked.
 ///
 /// Once per `ack_wait`, the source also checks whether the consumer was changed or recreated, and reopens if it was.
 ///
@@ -342,7 +340,8 @@ impl Source for JetStreamSource {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
             .max_delay(self.max_delay)
-            // Nacks count toward `max_deliver`.
+            // `max_deliver` is unlimited, but a nacked message still counts toward `max_ack_pending`, and operators
+            // cannot see it. With this, only a message's first few failures wait at the server.
             .counts_nacks(true)
             .counts_deliveries(true)
             .has_broker_ids(true)
@@ -432,7 +431,11 @@ impl Source for JetStreamSource {
             self.is_extended,
             limits.redelivery_window,
         );
-        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), limits);
+        let problems = info.problems(
+            &self.consumer.name,
+            self.declaration.as_ref(),
+            limits.prefetch,
+        );
         let mut broker_info = BrokerInfo::new(capabilities).problems(problems);
         let ConsumerId { stream, name } = &self.consumer;
         if !info.is_stream_known() {
@@ -454,8 +457,9 @@ impl Source for JetStreamSource {
         }
         if let Some(when) = info.loses_position() {
             broker_info.warnings.push(format!(
-                "the consumer `{name}` loses its position {when}, and the whole stream is then redelivered; recreate \
-                 it without that setting, or keep claims for as long as the stream keeps messages"
+                "the consumer `{name}` loses its position {when}, and the whole stream is then redelivered; {} \
+                 without that setting, or keep claims for as long as the stream keeps messages",
+                info.recreate()
             ));
         }
         Ok(broker_info)
@@ -478,8 +482,7 @@ impl Source for JetStreamSource {
         let connection = self.broker.connect().await?;
         let info = self.look_up(&connection, IfMissing::Create).await?;
         // Checked again, because a caller need not have called `inspect`.
-        let limits = ConsumerLimits::new(prefetch, Duration::ZERO, 0);
-        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), &limits);
+        let problems = info.problems(&self.consumer.name, self.declaration.as_ref(), prefetch);
         if !problems.is_empty() {
             return Err(SourceError::new(problems.join("; ")));
         }

@@ -15,6 +15,7 @@ use inbox_core::extract::Headers;
 use serde_json::{Value, json};
 
 use super::connection::{ApiError, Connection, ConsumerId};
+use super::filters::filters;
 use super::message;
 use crate::log_limit::log_limited;
 
@@ -142,22 +143,6 @@ fn time(value: &Value) -> Option<jiff::Timestamp> {
     value.as_str()?.parse().ok()
 }
 
-pub(super) fn filters(consumer: &Value) -> Vec<&str> {
-    let several = consumer["filter_subjects"].as_array();
-    let mut filters: Vec<_> = several.into_iter().flatten().collect();
-    filters.push(&consumer["filter_subject"]);
-    let filters: Vec<_> = filters
-        .into_iter()
-        .filter_map(Value::as_str)
-        .filter(|filter| !filter.is_empty())
-        .collect();
-    if filters.is_empty() {
-        vec![">"]
-    } else {
-        filters
-    }
-}
-
 /// Returns a stored message as an envelope, or `None` if the client can parse it.
 fn envelope(stored: &Value) -> Option<Envelope> {
     let bytes = |name: &str| {
@@ -247,13 +232,6 @@ mod tests {
         let all: Vec<_> = headers.iter().collect();
         let expected: [(&str, &[u8]); 3] = [("a", b"\xff"), ("a", b"2"), ("no colon", b"")];
         assert_eq!(all, expected);
-    }
-
-    #[test]
-    fn a_consumer_is_given_no_subjects_but_its_own() {
-        assert_eq!(filters(&json!({})), [">"]);
-        assert_eq!(filters(&json!({"filter_subject": "a.*"})), ["a.*"]);
-        assert_eq!(filters(&json!({"filter_subjects": ["a", "b"]})), ["a", "b"]);
     }
 
     proptest! {

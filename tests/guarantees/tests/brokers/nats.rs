@@ -1,6 +1,6 @@
 //! How and when the inbox settles messages on a real NATS JetStream server.
 
-use std::num::{NonZeroU32, NonZeroUsize};
+use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -481,28 +481,6 @@ async fn an_unprocessable_message_is_dead_lettered_with_its_bytes_and_not_redeli
     assert_eq!(sandbox.ledger_total().await, 3);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn retries_do_not_count_toward_a_delivery_limit() {
-    let sandbox = Postgres::fresh(5).await;
-    let stream =
-        TestStream::new(json!({ "max_deliver": 5, "ack_wait": nanoseconds(SECOND) })).await;
-    let runs = Runs::new();
-    stream.publish(order("fails-thrice-1")).await;
-    let (inbox, record) = inbox(&sandbox, &runs, stream.source());
-    let retry = RetryPolicy::default().first_delay(Duration::from_millis(400));
-    let inbox = inbox.retry(retry.max_delay_in_memory(60 * SECOND));
-    let running = inbox.start().await;
-    eventually("it is acked", || async { record.acks().len() == 1 }).await;
-    running.stop().await;
-    assert_eq!(
-        (record.deliveries("fails-thrice-1"), record.nacks()),
-        (1, 0),
-        "it is delayed in memory"
-    );
-    sandbox.assert_stored_once("fails-thrice-1").await;
-    stream.until_all_acked().await;
-}
-
 fn of(sandbox: &Sandbox<Postgres>, runs: &Runs) -> InboxBuilder<Postgres> {
     sandbox
         .builder()
@@ -517,11 +495,6 @@ async fn an_incompatible_broker_setting_is_rejected_by_name() {
     let forever = json!({ "max_age": 0 });
     let usual = json!({});
     for (stream, consumer, words) in [
-        (
-            &usual,
-            json!({ "max_deliver": 4 }),
-            ["`max_deliver`", "4 times", "`max_attempts`"],
-        ),
         (
             &usual,
             json!({ "ack_policy": "all" }),
@@ -678,8 +651,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
     let declared = ConsumerDeclaration::new()
         .filter(stream.subject())
         .ack_wait(20 * SECOND)
-        .max_ack_pending(500)
-        .max_deliver(NonZeroU32::new(100).unwrap());
+        .max_ack_pending(500);
     for _ in 0..2 {
         let (builder, record) = recorded(
             sandbox.builder().serve(charge::handler()),
@@ -695,7 +667,7 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
     let config = stream.consumer().await["config"].clone();
     assert_eq!(config["ack_wait"], 20_000_000_000_u64, "in nanoseconds");
     assert_eq!(config["max_ack_pending"], 500);
-    assert_eq!(config["max_deliver"], 100);
+    assert_eq!(config["max_deliver"], -1);
     assert_eq!(config["filter_subject"], stream.subject());
 
     let other = stream.source().declare(declared.ack_wait(21 * SECOND));
@@ -713,6 +685,116 @@ async fn a_consumer_is_made_as_declared_and_never_changed() {
         assert!(refused.problems()[0].contains(word), "{word}: {refused}");
     }
     assert_eq!(stream.consumer().await["config"], config);
+}
+
+/// Returns the only problem that keeps an inbox from starting, if there is one.
+async fn problem(sandbox: &Sandbox<Postgres>, source: JetStreamSource) -> Option<String> {
+    let builder = of(sandbox, &Runs::new()).source("orders", source);
+    let refused = builder.build().await.err()?;
+    assert_eq!(refused.problems().len(), 1, "{refused}");
+    Some(refused.problems()[0].clone())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_max_deliver_is_rejected_until_it_is_edited_as_the_error_says() {
+    let sandbox = Postgres::fresh(6).await;
+    let backoff = [nanoseconds(30 * SECOND)];
+    for limited in [
+        json!({ "max_deliver": 5 }),
+        json!({ "max_deliver": 1_000_000, "backoff": backoff }),
+    ] {
+        let stream = TestStream::new(limited.clone()).await;
+        let declared = stream.source().declare(ConsumerDeclaration::new());
+        for source in [stream.source(), declared.clone()] {
+            let problem = problem(&sandbox, source).await.expect("it was accepted");
+            let times = format!("{} times", limited["max_deliver"]);
+            for word in [&times, "`max_deliver` to -1", "remove any `backoff`"] {
+                assert!(problem.contains(word), "{word}: {problem}");
+            }
+        }
+        stream.make_consumer(json!({ "max_deliver": -1 })).await;
+        assert_eq!(problem(&sandbox, declared).await, None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_declaration_without_a_filter_accepts_only_a_consumer_of_the_whole_stream() {
+    let sandbox = Postgres::fresh(6).await;
+    let stream = TestStream::without_consumer(&environment("NATS_URL"), json!({})).await;
+    let whole = format!("{}.>", stream.name);
+    let filters = ["", ">", &whole, &stream.subject()];
+    for existing in filters {
+        stream
+            .make_consumer(json!({ "filter_subject": existing }))
+            .await;
+        for declared in filters {
+            let declaration = match declared {
+                "" => ConsumerDeclaration::new(),
+                filter => ConsumerDeclaration::new().filter(filter),
+            };
+            let problem = problem(&sandbox, stream.source().declare(declaration)).await;
+            let differs = (existing == stream.subject()) != (declared == stream.subject());
+            assert_eq!(problem.is_some(), differs, "{existing:?}, {declared:?}");
+            assert!(problem.is_none_or(|it| it.contains("skips the earlier messages")));
+        }
+        assert_eq!(problem(&sandbox, stream.source()).await, None);
+        stream.delete_consumer().await;
+    }
+}
+
+/// Follows the guide, after a version that removes its filter has been refused.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_consumer_receives_the_messages_that_its_filter_had_skipped() {
+    for retention in ["limits", "workqueue"] {
+        let sandbox = Postgres::fresh(6).await;
+        let settings = json!({ "retention": retention });
+        let stream = TestStream::without_consumer(&environment("NATS_URL"), settings).await;
+        let run = async |declaration, billed| {
+            let source = stream.source().declare(declaration);
+            let builder = of(&sandbox, &Runs::new()).source("orders", source);
+            let running = builder.start().await;
+            sandbox.until_count(billed, "ledger").await;
+            running.stop().await;
+        };
+        stream.publish(order("m-1")).await;
+        let headers = b"NATS/1.0\r\nNats-Msg-Id: refund\r\ntype: OrderPlaced\r\n\r\n";
+        let refund = order("refund").payload;
+        stream.publish_bytes_to(b"refunded", headers, &refund).await;
+        stream.publish(order("m-2")).await;
+        run(ConsumerDeclaration::new().filter(stream.subject()), 2).await;
+
+        let unfiltered = stream.source().declare(ConsumerDeclaration::new());
+        assert!(problem(&sandbox, unfiltered).await.is_some());
+        stream.delete_consumer().await;
+        if retention == "limits" {
+            let start = json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": 2 });
+            stream.make_consumer(start).await;
+        }
+        run(ConsumerDeclaration::new(), 3).await;
+        let ids = ["m-1", "m-2", "refund"];
+        sandbox.assert_stored_exactly(ids.map(str::to_owned)).await;
+    }
+}
+
+/// Such a stream deletes the messages that only a deleted consumer was waiting for.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_of_an_interest_stream_is_replaced_before_it_is_deleted() {
+    let sandbox = Postgres::fresh(6).await;
+    let (url, interest) = (environment("NATS_URL"), json!({ "retention": "interest" }));
+    let stream = TestStream::on(&url, interest, json!({ "ack_policy": "all" })).await;
+    stream.publish(order("m-1")).await;
+    let problem = problem(&sandbox, stream.source()).await.unwrap();
+    assert!(problem.contains("before you delete it"), "{problem}");
+
+    stream
+        .make_consumer(json!({ "durable_name": "replacement" }))
+        .await;
+    stream.delete_consumer().await;
+    let replacement = Nats::new(&url).consumer(&stream.name, "replacement");
+    let builder = of(&sandbox, &Runs::new()).source("orders", replacement);
+    let running = builder.start().await;
+    sandbox.until_count(1, "ledger").await;
+    running.stop().await;
 }
 
 /// The server accepts any bytes in headers. Some of them make the client drop its connection on every delivery.

@@ -105,7 +105,7 @@ async fn by_default_only_permanent_errors_are_dead_lettered_after_five_attempts(
         .always("hidden", [Step::RunHidden(violation.into())])
         .always("panic", [Step::Panic("boom")]);
     let sandbox = Sqlite::fresh(4).await;
-    // Like JetStream with `max_deliver`.
+    // Like SQS with a `maxReceiveCount`.
     sandbox.broker.limit_deliveries("orders", 5);
     let builder = sandbox
         .inbox_with(Capabilities::new().max_delay(HOUR))
