@@ -57,6 +57,17 @@ pub(super) fn deleted_unread(reader: String, count: i64, end: i64) -> Gap {
     Gap::new(reader, end, description)
 }
 
+/// A delivery limit below this gets a warning if the broker dead-letters at it. A few deploys can use up a lower one.
+pub(super) const SAFE_DELIVERY_LIMIT: u32 = 100;
+
+/// Warns of a limit below [`SAFE_DELIVERY_LIMIT`]. `setting` names the limit and its value, and `how` ends the advice.
+pub(super) fn low_limit_warning(setting: &str, how: &str) -> String {
+    format!(
+        "{setting}, and each restart uses up a delivery of every prefetched message, so healthy messages can reach the \
+         broker's dead-letter queue; keep its alarm, and raise the limit to {SAFE_DELIVERY_LIMIT} or more {how}"
+    )
+}
+
 /// Passes the latest gap of each reader from a source's assignments to `Source::skipped`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Skipped {

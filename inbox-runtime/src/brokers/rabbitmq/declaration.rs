@@ -179,8 +179,8 @@ impl Declaration {
     /// This requires a [`dead_letter_exchange`](Self::dead_letter_exchange), because RabbitMQ would otherwise drop the
     /// message. RabbitMQ 4 defaults to 20.
     ///
-    /// Lost connections, restarts and crashes also count as redeliveries. Keep the limit well above the handlers'
-    /// `max_attempts`, so that failing messages end up in the inbox's own dead letters.
+    /// Each restart, crash or lost connection uses up a delivery of every prefetched message, so a limit below 100 gets
+    /// a warning. One below the handlers' `max_attempts` is rejected. The limit of an existing queue cannot be raised.
     ///
     /// # Examples
     ///

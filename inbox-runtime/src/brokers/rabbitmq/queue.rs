@@ -18,6 +18,9 @@ use super::declaration::{
 /// More than the number of settings that a queue can have.
 const MAX_GUESSES: usize = 32;
 
+/// Ends the advice to change an argument. That needs a new queue, and RabbitMQ deletes messages with the old one.
+pub(super) const NEW_QUEUE: &str = "in a new queue, deleting this one only once it is empty";
+
 /// Counts a queue's ready messages and consumers. If it does not exist, the server closes the channel.
 pub(super) async fn counts(channel: &Channel, queue: ShortString) -> lapin::Result<lapin::Queue> {
     let passive = QueueDeclareOptions {
@@ -181,7 +184,8 @@ impl Queue {
         if !settings.is_empty() {
             info.warnings.push(format!(
                 "the queue `{name}` can drop unprocessed messages because of the settings {settings:?}: make it \
-                 durable, remove `x-expires`, and add a dead letter exchange if it has a TTL or length limit"
+                 durable, remove `x-expires`, and add a dead letter exchange for a TTL or length limit; do that \
+                 {NEW_QUEUE}"
             ));
         }
         info

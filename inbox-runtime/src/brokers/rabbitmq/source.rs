@@ -16,9 +16,11 @@ use super::amqp::{reason, short};
 use super::assignment;
 use super::broker::RabbitMq;
 use super::declaration::{Declaration, QueueKind, UNLIMITED};
-use super::queue::{Queue, counts};
+use super::queue::{NEW_QUEUE, Queue, counts};
 use super::renewal::Renewal;
-use crate::brokers::common::{IdleConnection, identifies_by_key, sole_reader};
+use crate::brokers::common::{
+    IdleConnection, SAFE_DELIVERY_LIMIT, identifies_by_key, low_limit_warning, sole_reader,
+};
 
 /// RabbitMQ's default `consumer_timeout`.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -28,6 +30,8 @@ const DELIVERY_LIMIT: u32 = 20;
 
 const ORDER_REMEDY: &str = "declare the queue with the argument `x-single-active-consumer`; a quorum queue also needs \
     `Declaration::unlimited_deliveries()`, `delivery_limit(u32::MAX)` on the source, and `.prefetch(1)` in the builder";
+
+const SET_POLICY: &str = "with a policy, and pass that to `RabbitMqSource::delivery_limit`";
 
 /// How long declaring and subscribing may take, once connected.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,7 +87,9 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// to the headers `amqp-user-id` and `x-inbox-cc`.
 ///
 /// If the queue's arguments include a dead letter exchange, the source makes no copies and lets RabbitMQ dead-letter
-/// the message. A message that was dead-lettered and moved back (`x-death`) counts as redelivered.
+/// the message. Each restart uses up a delivery of every prefetched message, so the source then warns of a limit below
+/// 100. Keep an alarm on the queue behind that exchange. A message that was dead-lettered and moved back (`x-death`)
+/// counts as redelivered.
 ///
 /// # Examples
 ///
@@ -186,7 +192,8 @@ impl RabbitMqSource {
     /// Tells the source about a delivery limit that is set by a policy, which it cannot detect.
     ///
     /// Defaults to 20, like RabbitMQ 4. Pass `u32::MAX` if the queue never drops messages, because it has no limit or a
-    /// policy gives it a dead letter exchange. See [Delivery limits](Self#delivery-limits).
+    /// policy gives it a dead letter exchange. In the second case, no warning covers the policy's limit, so keep it at
+    /// 100 or more. See [Delivery limits](Self#delivery-limits).
     ///
     /// # Examples
     ///
@@ -276,24 +283,33 @@ impl RabbitMqSource {
             .declaration
             .as_ref()
             .and_then(Declaration::declared_limit);
-        let candidates = [
-            (declared, "the limit in `Declaration::delivery_limit`"),
-            (
-                dropping.and(self.delivery_limit).map(i64::from),
-                "the queue's policy and the number in `RabbitMqSource::delivery_limit`",
-            ),
-            (found, "it by recreating the queue"),
-        ];
-        let (limit, remedy) = candidates
-            .into_iter()
-            .filter_map(|(limit, remedy)| Some((limit?, remedy)))
-            .min()?;
+        let (limit, remedy) = lowest_limit(declared.or(found), dropping.and(self.delivery_limit))?;
         (limit < UNLIMITED.min(limits.max_attempts.into())).then(|| {
             format!(
                 "the RabbitMQ queue `{}` discards a message after {limit} redeliveries (`x-delivery-limit`), but a \
-                 handler may try it {} times (`max_attempts`): raise {remedy}, or lower `max_attempts`",
-                self.queue, limits.max_attempts
+                 handler may try it {} times (`max_attempts`): raise the limit to {} or more {remedy}",
+                self.queue,
+                limits.max_attempts,
+                limits.max_attempts.max(SAFE_DELIVERY_LIMIT)
             )
+        })
+    }
+
+    /// Warns if restarts can dead-letter a message. In a queue without a dead letter exchange, it is republished.
+    fn limit_warning(&self, queue: &Queue) -> Option<String> {
+        if !queue.is_quorum() || !queue.has_dead_letter_exchange() {
+            return None;
+        }
+        let known = lowest_limit(queue.delivery_limit(), self.delivery_limit);
+        let (limit, remedy) = known.unwrap_or((DELIVERY_LIMIT.into(), SET_POLICY));
+        (limit < SAFE_DELIVERY_LIMIT.into()).then(|| {
+            let is = if known.is_some() {
+                "is"
+            } else {
+                "is assumed to be"
+            };
+            let setting = format!("the delivery limit of `{}` {is} {limit}", self.queue);
+            low_limit_warning(&setting, remedy)
         })
     }
 
@@ -363,6 +379,15 @@ impl RabbitMqSource {
             Renewal::new(&self.broker, &self.queue, self.drops_after(&queue)),
         ))
     }
+}
+
+/// Returns the limit that applies, and how to raise it. A policy can lower a queue's own limit, but not raise it.
+fn lowest_limit(own: Option<i64>, of_policy: Option<u32>) -> Option<(i64, &'static str)> {
+    let own = own.map(|limit| (limit, NEW_QUEUE));
+    let of_policy = of_policy.map(|limit| (limit.into(), SET_POLICY));
+    own.into_iter()
+        .chain(of_policy)
+        .min_by_key(|(limit, _)| *limit)
 }
 
 #[async_trait]
@@ -456,6 +481,7 @@ impl Source for RabbitMqSource {
         broker_info.capabilities.redelivers_in_order = self.redelivers_in_order(&queue, limits);
         Ok(queue
             .add_warnings(broker_info)
+            .warnings(self.limit_warning(&queue))
             .problems(queue.problem())
             .problems(self.limit_problem(Some(&queue), limits)))
     }
@@ -597,7 +623,7 @@ mod tests {
             source().declare(queue.delivery_limit(limit))
         };
         for (source, says) in [
-            (declared(4), Some("`Declaration::delivery_limit`")),
+            (declared(4), Some("once it is empty")),
             (declared(5), None),
             (
                 source().delivery_limit(4),
@@ -605,16 +631,19 @@ mod tests {
             ),
             (source().delivery_limit(5), None),
             (declared(9).delivery_limit(2), None),
-            (
-                declared(2).delivery_limit(9),
-                Some("`Declaration::delivery_limit`"),
-            ),
+            (declared(2).delivery_limit(9), Some("once it is empty")),
             (source(), None),
         ] {
             let problems = Vec::from_iter(source.limit_problem(Some(&queue(&source)), &limits));
             assert_eq!(problems.len(), usize::from(says.is_some()), "{problems:?}");
             for problem in problems {
-                for word in ["`orders`", "`x-delivery-limit`", "5 times", says.unwrap()] {
+                for word in [
+                    "`orders`",
+                    "`x-delivery-limit`",
+                    "5 times",
+                    "100 or more",
+                    says.unwrap(),
+                ] {
                     assert!(problem.contains(word), "{word}: {problem}");
                 }
             }

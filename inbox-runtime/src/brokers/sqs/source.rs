@@ -14,7 +14,7 @@ use super::assignment;
 use super::broker::{Sqs, is_fifo};
 use super::message::{self, MESSAGE_ID};
 use super::queue::{MAX_RETENTION, MAX_VISIBILITY, Queue};
-use crate::brokers::common::sole_reader;
+use crate::brokers::common::{SAFE_DELIVERY_LIMIT, low_limit_warning, sole_reader};
 
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
@@ -94,8 +94,10 @@ const MAX_RECEIVES: u32 = 5;
 /// - The inbox's retention is longer than the retention periods of the queue and its dead-letter queue combined,
 ///   because messages can be moved back from the dead-letter queue. Without `sqs:GetQueueAttributes` on that queue, the
 ///   inbox assumes the maximum of 14 days for it.
-/// - `maxReceiveCount` is greater than 5, or greater than the handlers' `max_attempts` if that is lower. Leave a
-///   margin, because crashes and shutdowns also use up receives.
+/// - `maxReceiveCount` is greater than 5, or greater than the handlers' `max_attempts` if that is lower.
+///
+/// A `maxReceiveCount` below 100 gets a warning. Each restart uses up a receive of every prefetched message, so a few
+/// deploys can move healthy messages to the queue's dead-letter queue. Keep an alarm on that queue.
 ///
 /// Without `sqs:GetQueueAttributes` on the source's own queue, you must declare the
 /// [redelivery window](crate::SourceConfig::redelivery_window). Retries then never wait in SQS, and the visibility
@@ -334,16 +336,22 @@ impl Source for SqsSource {
             );
         }
         let attempts = u64::from(limits.max_attempts.min(MAX_RECEIVES));
-        if let Some(count) = settings
-            .max_receive_count
-            .filter(|count| *count <= attempts)
-        {
-            problems.push(format!(
+        let mut warning = None;
+        match settings.max_receive_count {
+            Some(count) if count <= attempts => problems.push(format!(
                 "the queue's `maxReceiveCount` is {count}, so SQS could move a message to its dead-letter queue before \
-                 {attempts} attempts have finished; raise it above {attempts}, or lower the handlers' `max_attempts`"
-            ));
+                 {attempts} attempts have finished; raise it to {SAFE_DELIVERY_LIMIT} or more, because restarts use up \
+                 receives too"
+            )),
+            Some(count) if count < SAFE_DELIVERY_LIMIT.into() => {
+                let setting = format!("the queue's `maxReceiveCount` is {count}");
+                warning = Some(low_limit_warning(&setting, "in the redrive policy"));
+            }
+            _ => {}
         }
-        Ok(BrokerInfo::new(capabilities).problems(problems))
+        Ok(BrokerInfo::new(capabilities)
+            .problems(problems)
+            .warnings(warning))
     }
 
     async fn queue_depth(&self) -> Result<QueueDepth, SourceError> {

@@ -17,6 +17,7 @@ mod rabbitmq_queues;
 mod redelivery_order;
 mod redis;
 mod relay;
+mod restarts;
 mod schemes;
 mod signed_ids;
 mod sqs;

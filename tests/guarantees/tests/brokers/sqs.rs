@@ -503,6 +503,7 @@ async fn queue_problems_are_reported_at_startup() {
             queue.source(),
             &[
                 "`maxReceiveCount` is 4",
+                "raise it to 100 or more",
                 "`VisibilityTimeout` is 0",
                 "18 days",
             ][..],
