@@ -22,6 +22,9 @@ use crate::tx::Tx;
 /// rejected or ran out of attempts, with the handler's middleware, isolation level and timeout. It commits once per
 /// message, even if a replay fails again.
 ///
+/// The hook is not always the last code that runs for its message. An earlier attempt in a frozen process can wake up
+/// and make its external calls afterward, although it cannot commit.
+///
 /// If the hook fails, its changes are rolled back and the dead letter is stored with both errors. An infrastructure
 /// failure, such as a conflict, a database outage or a missing table, is retried instead.
 ///

@@ -92,7 +92,8 @@ impl<Db: Database> Steps<Db> {
     /// `call` receives the step's [idempotency key](IdempotencyKey::step), which you should send to the service. **If
     /// the result was not stored, the next attempt repeats the call with the same key.** This happens after an error, a
     /// timeout or a crash, and only the service can make it harmless. While one copy of a message runs a step, other
-    /// copies wait.
+    /// copies wait, unless its process freezes for longer than its lease. When that process wakes up, it can still run
+    /// the steps that have no stored result, even if the message was dead-lettered or discarded in the meantime.
     ///
     /// `name` must have 1 to 255 bytes and be unique within the handler. Do not change it later, because that changes
     /// the key. The result is stored as JSON in a separate transaction, and kept for the retention period. Steps can
@@ -231,8 +232,9 @@ impl<Db: Database> Steps<Db> {
     ///
     /// The inbox commits the transaction when the handler returns `Ok`.
     ///
-    /// If a copy of the message was processed in the meantime, or the database is unavailable, this method does not
-    /// return and the handler is dropped. In the second case, the next attempt reuses the stored results.
+    /// If a copy of the message was processed or dead-lettered in the meantime, this method does not return and the
+    /// handler is dropped. The same happens if the database is unavailable, and the next attempt then reuses the stored
+    /// results.
     ///
     /// # Cancel safety
     ///

@@ -125,7 +125,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     ///
     /// Later messages with the same ordering key continue without it. A replay therefore runs it out of order, and
     /// ignores its `not_before` time. The handler's dead-letter hook does not run. If the message is a replayed dead
-    /// letter, that dead letter reopens. If the message has yet to be identified, its copies can still run.
+    /// letter, that dead letter reopens. If the message has yet to be identified, its copies can still run. An earlier
+    /// attempt in a frozen process can [still make calls](crate::guide::external_calls#calls-from-a-frozen-process).
     ///
     /// `id` is the message's [row id](WaitingEntry::id).
     ///
