@@ -172,6 +172,25 @@ impl RedisSource {
     /// let orders = broker.stream("orders", "billing").payload_field("data");
     /// # }
     /// ```
+    ///
+    /// # Existing dead letters
+    ///
+    /// This setting applies when an entry is read from Redis. A dead letter from before keeps its payload, which is an
+    /// object of all fields, so its replay fails again. To repair those too, use a transform instead of this setting,
+    /// and then replay them. A transform changes the source's [id rules](crate::guide::operating#consumer-records).
+    ///
+    /// ```
+    /// use inbox_runtime::{HandlerError, SourceConfig};
+    ///
+    /// # fn example(broker: inbox_runtime::brokers::redis::Redis) {
+    /// let orders = SourceConfig::new(broker.stream("orders", "billing")).id("payload:/event_id");
+    /// let orders = orders.transform(|envelope| async move {
+    ///     let data = envelope.headers.get("data").map(<[u8]>::to_vec);
+    ///     let data = data.ok_or_else(|| HandlerError::reject("the entry has no `data` field"))?;
+    ///     Ok(envelope.with_body(data))
+    /// });
+    /// # }
+    /// ```
     #[must_use]
     pub fn payload_field(mut self, name: impl Into<String>) -> Self {
         self.payload_field = name.into();
