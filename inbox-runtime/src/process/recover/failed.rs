@@ -180,7 +180,8 @@ fn postpone<Db: InboxDatabase>(
                 warn,
                 handler.spec.name,
                 failure,
-                "the handler's transaction keeps conflicting with others"
+                "the handler's transaction keeps conflicting with another, which does not count as an attempt; if the \
+                 handler also writes through a pool, it may be waiting for its own lock"
             );
             handler.counters.activity.record_error(failure);
             delay = delay.max(handler.retry.after_failure(1));

@@ -804,7 +804,7 @@ mod on_mysql {
 mod on_sqlite {
     use super::sqlite::charge;
     use super::*;
-    use inbox_guarantees::sqlite_pool;
+    use inbox_guarantees::{EventLog, sqlite_pool};
     use inbox_runtime::config::RetryPolicy;
     use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
     use sqlx::{Executor as _, Sqlite};
@@ -852,8 +852,9 @@ mod on_sqlite {
         stage.stop().await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
+    #[tokio::test]
     async fn a_persistent_conflict_is_nacked_after_the_retry_limit_without_blocking_others() {
+        let (log, _guard) = EventLog::of_thread();
         let sandbox = Sqlite::fresh(4).await;
         let other = sqlite_pool(sandbox.url.as_ref(), 1).await;
         conflicts_in_every_run(
@@ -863,6 +864,8 @@ mod on_sqlite {
             |builder| builder.state(other).state(Meets(|id, _| id == "m-1")),
         )
         .await;
+        let log = log.text();
+        assert!(log.contains("waiting for its own lock"), "{log}");
     }
 
     /// On the first run, starts a reader that holds the file until it is released.
