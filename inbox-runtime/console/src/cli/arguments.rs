@@ -352,7 +352,7 @@ pub(super) enum Processed {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Run processed messages through their handler a second time
+    /// Run processed messages through their handler a second time (stored mode only)
     Rerun {
         #[command(flatten)]
         filter: ProcessedFilter,

@@ -231,6 +231,12 @@ on_each_database_tiered!(
             format!("processed rerun --consumer invoices --rerun-id {taken} --reason vat --yes");
         let error = inbox(url, &rerun, 2).await;
         assert!(error.contains("is taken by another action"), "{error}");
+        let inline = "processed rerun --consumer billing --since 2020-01-01T00:00Z --rerun-id t-8 --reason vat --yes";
+        let done = inbox(url, inline, 0).await;
+        assert!(
+            done.contains(r#"queued 0 messages; only handlers with `mode = "stored"`"#),
+            "{done}"
+        );
         for changed in [1, 0] {
             let rerun = "processed rerun --consumer invoices --message-id ok-2 --since 2020-01-01T00:00Z --rerun-id t-7 --reason vat --yes";
             assert_eq!(asked(url, rerun, 0).await["changed"], changed);

@@ -219,6 +219,9 @@ impl fmt::Display for RerunReport {
         let plural = if queued == 1 { "" } else { "s" };
         write!(f, "rerun {id:?} queued {queued} message{plural}")?;
         match self.record.messages.saturating_sub(queued) {
+            0 if queued == 0 => f.write_str(
+                "; only handlers with `mode = \"stored\"` retain their processed messages, and none of those matches",
+            ),
             0 => Ok(()),
             before => write!(f, " (earlier calls queued {before})"),
         }
