@@ -2,8 +2,9 @@
 //! also known as the idempotent consumer.
 //!
 //! Brokers can deliver a message more than once. This crate records each message's id in the same sqlx transaction
-//! as your handler's changes, and acknowledges the message only after that transaction commits. A redelivered message
-//! is recognized and skipped, so it changes the database exactly once.
+//! as your handler's changes. A redelivered message is recognized and skipped, so it changes the database exactly once.
+//! A message is acknowledged after that transaction commits, or after the message itself was saved in your database,
+//! to run later or as a dead letter.
 //!
 //! It works with PostgreSQL, MySQL, MariaDB and SQLite, and with RabbitMQ, Kafka, NATS JetStream, Redis Streams, SQS
 //! and webhooks. If you are new to it, start with [Getting started](guide::getting_started) in the [`guide`].

@@ -241,7 +241,7 @@ impl HandlerSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Mode {
-    /// The message is acked after the handler's transaction commits.
+    /// The message is acked after the handler's transaction commits, or after it was parked or dead-lettered.
     #[default]
     Inline,
     /// The message is acked once it is stored in the database. The handler processes it from there.
