@@ -95,6 +95,28 @@ tests:
     alert_rule_test:
       - { alertname: InboxWebhookRejectsAll, eval_time: 90m, exp_alerts: [*bank] }
 
+  # A quarter of the messages of `billing` are duplicates. `audit` has a small share, `mail` has few messages, and
+  # `stock` has one burst.
+  - interval: 1m
+    input_series:
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="billing", outcome="processed"}', values: 0+30x60 }
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="billing", outcome="duplicate"}', values: 0+10x60 }
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="audit", outcome="processed"}', values: 0+100x60 }
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="audit", outcome="duplicate"}', values: 0+5x60 }
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="mail", outcome="processed"}', values: 0x60 }
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="mail", outcome="duplicate"}', values: 0x14 1x14 2x14 3x15 }
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="stock", outcome="processed"}', values: 0+30x60 }
+      - { series: 'inbox_outcomes_total{job="shop", messaging_consumer_group_name="stock", outcome="duplicate"}', values: 0x19 500x40 }
+    alert_rule_test:
+      - { alertname: InboxManyDuplicates, eval_time: 15m, exp_alerts: [] }
+      - alertname: InboxManyDuplicates
+        eval_time: 30m
+        exp_alerts: &duplicates
+          - exp_labels: { job: shop, messaging_consumer_group_name: billing, severity: warning }
+            exp_annotations:
+              summary: "25% of the messages of billing are duplicates. Check its producer and its broker for retries."
+      - { alertname: InboxManyDuplicates, eval_time: 41m, exp_alerts: *duplicates }
+
   # A single old duplicate is enough, after many recent ones.
   - interval: 1m
     input_series:

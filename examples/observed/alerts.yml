@@ -73,6 +73,7 @@ groups:
         annotations:
           summary: "The webhook {{ $labels.messaging_destination_name }} rejects requests and accepts none. Check its secret."
 
+      # This compares with an hour ago, so it resolves after an hour, even if the service is still gone.
       - alert: InboxGone
         expr: max by (job) (inbox_database_up offset 1h) unless max by (job) (inbox_database_up)
         for: 5m
@@ -87,6 +88,19 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The purge of {{ $labels.db_collection_name }} is {{ $value | humanizeDuration }} behind. Run `inbox size`."
+
+      # Duplicates are skipped, but many of them suggest a producer that keeps retrying, lost acks, or a rewind.
+      # Set the share above your usual one. The minimum count keeps a quiet consumer's few duplicates from firing it.
+      - alert: InboxManyDuplicates
+        expr: >
+          sum by (job, messaging_consumer_group_name) (increase(inbox_outcomes_total{outcome="duplicate"}[15m]))
+          / sum by (job, messaging_consumer_group_name) (increase(inbox_outcomes_total{outcome=~"processed|duplicate"}[15m]))
+          > 0.1
+          and sum by (job, messaging_consumer_group_name) (increase(inbox_outcomes_total{outcome="duplicate"}[15m])) > 10
+        for: 20m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the messages of {{ $labels.messaging_consumer_group_name }} are duplicates. Check its producer and its broker for retries."
 
       - alert: InboxDuplicatesNearRetention
         expr: >
