@@ -9,7 +9,7 @@ use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, AdminError, Filter, Operator, WaitingState};
 
 use super::format::{self, plural};
-use super::outcome::{Outcome, total};
+use super::outcome::{EntryError, ErrorKind, Outcome, total};
 use super::tables::why_waiting;
 use crate::format::{list, with_causes};
 
@@ -136,21 +136,24 @@ impl RowAction {
                 Err(
                     error @ (AdminError::DeadLetterNotFound { .. } | AdminError::Erased { .. }),
                 ) => {
-                    errors.push((id, error.to_string()));
+                    errors.push(EntryError::new(id, &error));
                 }
                 Err(error) if error.concerns_one_entry() => {
-                    errors.push((id, error.to_string()));
+                    errors.push(EntryError::new(id, &error));
                     left.push(id);
                 }
                 Err(error) if changed == 0 => return Err(error),
                 Err(error) => {
                     left.extend(&ids[done..]);
-                    errors.push((id, format!("id {id}: {}", with_causes(&error))));
-                    errors.extend(
-                        ids[done + 1..]
-                            .iter()
-                            .map(|&id| (id, format!("id {id} was not attempted"))),
-                    );
+                    errors.push(EntryError {
+                        text: format!("id {id}: {}", with_causes(&error)),
+                        ..EntryError::new(id, &error)
+                    });
+                    errors.extend(ids[done + 1..].iter().map(|&id| EntryError {
+                        id,
+                        kind: ErrorKind::NotAttempted,
+                        text: format!("id {id} was not attempted"),
+                    }));
                     break;
                 }
             }
@@ -201,9 +204,11 @@ impl RowAction {
                         true => "It does not match the filter.",
                         false => why_waiting(&entry),
                     };
-                    outcome
-                        .errors
-                        .push((id, format!("Message {id} was not retried. {why}")));
+                    outcome.errors.push(EntryError {
+                        id,
+                        kind: ErrorKind::NotRetried(why),
+                        text: format!("Message {id} was not retried. {why}"),
+                    });
                 }
                 Ok(outcome)
             }
