@@ -226,16 +226,47 @@ impl IdChange {
                 .filter(|new| is_gone || same_source(new, old));
             if is_gone && source == DIRECT {
                 remedies.insert(format!(
-                    "to keep the ids of `process`, add `.source({DIRECT:?}, SourceConfig::without_broker())`"
+                    "to keep the ids of `process`, add `.source({DIRECT:?}, SourceConfig::without_broker())`, and \
+                     restore each setting that its recorded rule shows"
                 ));
-            } else if successors.any(|new| new.scope() != old.scope()) {
+            } else if successors
+                .clone()
+                .any(|new| self.only_scope_differs(old, new))
+            {
                 remedies.insert(format!(
                     "to keep the ids of `{source}`, call {} on each `SourceConfig` that delivers its messages",
+                    scope_call(old.scope())
+                ));
+            } else if is_gone && successors.any(|new| new.scope() != old.scope()) {
+                // A backfill of a webhook's events has their ids in another place, which only the user can know.
+                remedies.insert(format!(
+                    "only if a new source has the same ids as `{source}` in another place, call {} on its \
+                     `SourceConfig` before you accept the change",
                     scope_call(old.scope())
                 ));
             }
         }
         remedies
+    }
+
+    /// Returns `true` if the scope of `old` is all that the source of `new` needs to keep the ids of `old`'s source.
+    ///
+    /// If the id's place has changed too, the old scope would only hide the ids that a repair has imported.
+    fn only_scope_differs(&self, old: &RoutingEntry, new: &RoutingEntry) -> bool {
+        let of_source = |rules: &Rules, one| {
+            let rules = rules.iter().filter(|it| same_source(it, one));
+            Rules::from_iter(rules.map(RoutingEntry::without_time))
+        };
+        let recorded = of_source(&self.recorded, old);
+        let restored = of_source(&self.configured, new).into_iter();
+        let restored = Rules::from_iter(restored.map(|it| it.with_scope(old.scope())));
+        new.scope() != old.scope()
+            && restored
+                .iter()
+                .any(|it| it.identifies_like(&old.without_time()))
+            && restored
+                .iter()
+                .all(|it| replaced_by(it, &restored, &recorded).is_empty())
     }
 }
 
@@ -372,6 +403,33 @@ mod tests {
             assert!(
                 is_change(recorded, configured),
                 "{recorded} to {configured}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_scope_is_offered_only_if_it_would_keep_the_ids() {
+        for (recorded, configured, offered) in [
+            ("eu * a", "eu * a v2", Some("`.without_id_scope()`")),
+            ("eu * a", "eu * b v2", None),
+            ("eu * a", "eu Paid a v2, eu Sent b v2", None),
+            ("eu * a v1, eu * b v2", "eu * b v3", Some(r#"("v2")"#)),
+            ("hook * a hook", "stripe * a stripe", Some(r#"("hook")"#)),
+            ("hook * a hook", "stripe * b stripe", Some("only if")),
+        ] {
+            let row = row(json!(rules(recorded)).to_string());
+            let remedies = row.id_change(&rules(configured)).unwrap().remedies();
+            assert_eq!(
+                remedies.len(),
+                offered.iter().count(),
+                "{configured}: {remedies:?}"
+            );
+            assert!(
+                remedies
+                    .iter()
+                    .zip(offered)
+                    .all(|(it, call)| it.contains(call)),
+                "{remedies:?}"
             );
         }
     }

@@ -168,6 +168,13 @@ impl RoutingEntry {
         self.id_rule.as_ref()?.scope.as_deref()
     }
 
+    pub(crate) fn with_scope(mut self, scope: Option<&str>) -> Self {
+        if let Some(rule) = &mut self.id_rule {
+            rule.scope = scope.map(str::to_owned);
+        }
+        self
+    }
+
     pub(crate) fn without_time(&self) -> Self {
         let mut entry = self.clone();
         if let Some(rule) = &mut entry.id_rule {
