@@ -127,7 +127,15 @@ impl Action {
                 }
             }
             Self::DiscardAll(all) | Self::ForgetAll(all) | Self::ForceReplayAll(all) => {
-                reasons.extend(letters.causes(all).await?.iter().map(|it| it.reason));
+                // One dead letter stands for all that have its reason or cause.
+                let samples = match all.names_cause() {
+                    true => vec![all.clone()],
+                    false => [Collision, Blocked].map(|it| all.clone().reason(it)).into(),
+                };
+                for sample in samples {
+                    let page = letters.list(&sample.limit(1)).await?;
+                    reasons.extend(page.entries.iter().map(|it| it.reason));
+                }
             }
             _ => {}
         }

@@ -431,7 +431,7 @@ pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
 pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
     let rows = causes.iter().map(|cause| {
         [
-            ("id", Cell::text(&cause.id)),
+            ("cause", Cell::text(&cause.id)),
             ("count", Number(cause.count)),
             ("first failed", Time(cause.first_failed_at)),
             ("last failed", Time(cause.last_failed_at)),
@@ -486,7 +486,7 @@ pub(super) fn advice(entry: &DeadLetterEntry, check: &ReplayCheck) -> Vec<String
     if !check.cases.is_empty() {
         let id = format::line(entry.message_id.as_deref().unwrap_or_default());
         return vec![format!(
-            "Another message has the id \"{id}\". Nothing is lost. Which of these is true?"
+            "Another message has the id \"{id}\". This message is kept. Which of these is true?"
         )];
     }
     let obstacle = check.obstacle.as_ref();

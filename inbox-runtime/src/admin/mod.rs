@@ -41,7 +41,7 @@ mod validate;
 
 pub use activity::{ConsumerState, ConsumerStatus, SourceStatus};
 pub use consumers::ConsumerRecord;
-pub use dead_letters::{DeadLetters, ReplayCheck, ReplayOutcome};
+pub use dead_letters::{DeadLetters, ReplayCase, ReplayCheck, ReplayOutcome};
 pub use error::AdminError;
 pub use handle::{Admin, CheckReport};
 pub use handlers::HandlerStatus;

@@ -88,8 +88,8 @@ impl fmt::Display for Progress {
 pub struct BulkReport {
     /// The number of dead letters that were queued or deleted.
     pub changed: u64,
-    /// The number of dead letters whose message was already queued or processed, or is
-    /// [late](super::DeadLetterReason::Late).
+    /// The number of dead letters whose message was processed,
+    /// [has a waiting copy](super::ReplayOutcome::AlreadyQueued), or is [late](super::DeadLetterReason::Late).
     pub skipped: u64,
     /// The id and the error of each dead letter that could not be changed.
     pub errors: Vec<(DeadLetterId, AdminError)>,

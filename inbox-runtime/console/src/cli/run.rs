@@ -202,7 +202,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.list("causes", &causes, &tables::causes(&causes));
                 if !causes.is_empty() {
                     output.print(
-                        "Pass `--consumer NAME --cause ID` to `list`, `replay --all` or `discard --all`.",
+                        "Pass `--consumer NAME --cause CAUSE` to `list`, `replay --all` or `discard --all`. \
+                         `list` prints the IDs that `show` takes.",
                     );
                 }
                 return Ok(true);
@@ -484,10 +485,15 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             output.print(&advice);
         }
         for case in &check.cases {
-            let indented = case
-                .replace('\n', "\n    ")
-                .replace("    inbox ", "        inbox ");
-            output.print(&format!("\n{indented}"));
+            output.print(&format!("\n{}\n    {}", case.situation, case.remedy));
+            for line in case
+                .link
+                .into_iter()
+                .chain(case.commands.iter().map(String::as_str))
+            {
+                output.print(&format!("        {line}"));
+            }
+            output.print(&format!("    {}", case.risk));
         }
         if entry.is_open() && check.obstacle.is_none() {
             output.print(&format!("  inbox dead-letters replay {id}"));

@@ -1,7 +1,9 @@
 //! The views of the dashboard. Each returns its title and its content.
 
 use axum::http::StatusCode;
-use inbox_runtime::admin::{Admin, DeadLetterReason, Filter, Status, WaitingEntry, WaitingState};
+use inbox_runtime::admin::{
+    Admin, DeadLetterReason, Filter, ReplayCase, Status, WaitingEntry, WaitingState,
+};
 use inbox_runtime::{Envelope, InboxDatabase};
 use maud::{Markup, html};
 
@@ -152,7 +154,7 @@ async fn causes<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
     let (causes, newest) = (letters.causes(&filter).await?, letters.list(&filter).await?);
     let has_tenants = newest.entries.iter().any(|entry| entry.tenant.is_some());
     let (groups, list) = (
-        tables::causes(&causes).without("id"),
+        tables::causes(&causes).without("cause"),
         request.params.with("view", "dead-letters"),
     );
     let content = html! {
@@ -231,17 +233,20 @@ async fn dead_letter<Db: InboxDatabase>(
         .unwrap_or_else(|_| Envelope::new(letter.payload.clone()));
     let check = admin.dead_letters().check_replay(entry).await?;
     let advice = tables::advice(entry, &check);
+    let buttons = html! {
+        @if entry.is_open() && check.obstacle.is_none() {
+            (button(request, "Replay", "replay", Some(id)))
+        }
+        @if entry.is_open() && check.can_force {
+            (button(request, "Force replay…", "force-replay", Some(id)))
+        }
+        (button(request, "Discard…", "discard", Some(id)))
+        (button(request, "Forget…", "forget", Some(id)))
+    };
     let content = html! {
         div.heading {
             h1 { (title) }
-            @if entry.is_open() && check.obstacle.is_none() {
-                (button(request, "Replay", "replay", Some(id)))
-            }
-            @if entry.is_open() && check.can_force {
-                (button(request, "Force replay…", "force-replay", Some(id)))
-            }
-            (button(request, "Discard…", "discard", Some(id)))
-            (button(request, "Forget…", "forget", Some(id)))
+            @if check.cases.is_empty() { (buttons) }
         }
         h2 { "Failure" }
         pre.failure { (with_code(&lines(&entry.failure))) }
@@ -249,18 +254,26 @@ async fn dead_letter<Db: InboxDatabase>(
         pre tabindex="0" { (format::payload(&envelope)) }
         @if !advice.is_empty() { h2 { "What to do" } }
         @for paragraph in &advice { p { (with_code(paragraph)) } }
-        @for case in &check.cases {
-            div.banner.case {
-                @for text in case.lines() {
-                    p { @if text.starts_with("inbox ") { code { (text) } } @else { (with_code(text)) } }
-                }
-            }
-        }
+        @for case in &check.cases { (replay_case(case)) }
+        // Each button is wrong in some of the cases, so the operator must pass their risks first.
+        @if !check.cases.is_empty() { div.heading { (buttons) } }
         h2 { "Details" }
         (record(&tables::dead_letter(entry, check.is_processed)))
         (section_if_any(&tables::headers(&envelope)))
     };
     Ok((title, content))
+}
+
+fn replay_case(case: &ReplayCase) -> Markup {
+    html! {
+        div.banner.case {
+            p.situation { (with_code(&case.situation)) }
+            p { (with_code(&case.remedy)) }
+            @if let Some(link) = case.link { p { a href=(link) rel="noreferrer" { (link) } } }
+            @for command in &case.commands { p { code { (command) } } }
+            p.risk { (with_code(case.risk)) }
+        }
+    }
 }
 
 async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {

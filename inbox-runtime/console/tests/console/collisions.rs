@@ -5,10 +5,12 @@ use std::time::{Duration, SystemTime};
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, order};
 use inbox_runtime::config::{Partitions, Retention};
 use inbox_runtime::monitor::AlertKind;
-use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, MessageId, Place, Tx, inbox_handler};
 use sqlx::Postgres;
 
+use crate::browser::Browser;
 use crate::cli::{inbox, url_of};
+use crate::dashboard::{look_at, serve};
 
 #[inbox_handler(consumer = "billing")]
 async fn charge(
@@ -138,9 +140,11 @@ async fn the_printed_commands_apply_each_event_once() {
     let parts = [
         "Failure",
         "Payload",
-        "Which of these is true?",
+        "This message is kept. Which of these is true?",
         "Repairing a wrong id",
-        "discard 1\n",
+        "\n        https://docs.rs/",
+        "corrects one that was applied",
+        "\n        inbox dead-letters discard 1\n",
         "replay 1 --force\n",
     ];
     let positions = parts.map(|part| shown.find(part).expect(&shown));
@@ -198,4 +202,96 @@ async fn the_printed_commands_apply_each_event_once() {
     assert_eq!(sandbox.balance("acc-1").await, 1111);
     let prompt = inbox(url, "dead-letters replay 1 2 3 --force", 1).await;
     assert!(prompt.contains("already replayed"), "{prompt}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_in_a_refusal_forces_only_its_own_tenant() {
+    let sandbox = Postgres::fresh(10).await;
+    let url = &url_of(&sandbox);
+    let inbox_of = sandbox.inbox().register(timed::handler());
+    let running = inbox_of.tenant(Place::header("tenant")).start().await;
+    for tenant in ["acme", "zenith"] {
+        sandbox.deliver(order("m-1").header("tenant", tenant)).await;
+    }
+    running.stop().await;
+    sandbox
+        .run("UPDATE inbox_dead_letters SET first_failed_at = now() - interval '100 days'")
+        .await;
+
+    let refused = inbox(url, "dead-letters replay 1", 2).await;
+    let (_, command) = refused.split_once("run `inbox ").expect(&refused);
+    let command = format!("{} --yes", command.trim_end_matches(['`', '\n']));
+    let output = inbox(url, &command, 0).await;
+    assert!(output.contains("1 changed"), "{output}");
+    let open = "inbox_dead_letters WHERE status = 'open' AND id = 2";
+    assert_eq!(sandbox.count(open).await, 1);
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn picky(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    match order.account.as_str() {
+        "acc-1" => charge(order, tx, id).await,
+        other => Err(HandlerError::reject(other.to_owned())),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bulk_discard_warns_of_a_taken_id_behind_many_larger_causes() {
+    let sandbox = Postgres::fresh(10).await;
+    let url = &url_of(&sandbox);
+    let running = sandbox.inbox().register(picky::handler()).start().await;
+    let of = |account: &str, amount| format!(r#"{{"account":"{account}","amount":{amount}}}"#);
+    // Each account is a cause with two dead letters.
+    for number in 0..102 {
+        let body = of(&"x".repeat(1 + number / 2), 1);
+        sandbox.publish(order(&format!("bad-{number}")).with_body(body));
+    }
+    for amount in [1, 2] {
+        sandbox
+            .deliver(order("m-1").with_body(of("acc-1", amount)))
+            .await;
+    }
+    sandbox.until_acked().await;
+    running.stop().await;
+
+    let causes = inbox(url, "dead-letters causes", 0).await;
+    assert!(
+        causes.contains("\n CAUSE ") && !causes.contains("collision"),
+        "{causes}"
+    );
+    for (filter, warns) in [("", true), (" --reason rejected", false)] {
+        let command = format!("dead-letters discard --all --consumer billing{filter}");
+        let prompt = inbox(url, &command, 1).await;
+        assert_eq!(prompt.contains("is lost"), warns, "{prompt}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_dashboard_links_the_guide_and_shows_each_risk_above_the_buttons() {
+        let sandbox = Postgres::fresh(10).await;
+        let running = sandbox.inbox().register(charge::handler()).start().await;
+        sandbox.deliver(order("m-1").with_body("{}")).await;
+        sandbox.deliver(order("m-1")).await;
+        running.stop().await;
+
+        let (url, browser) = (serve(&sandbox.pool).await, Browser::start().await);
+        look_at(&browser, &url, &["dead-letters&id=2"]).await;
+        let link = browser
+            .evaluate("document.querySelector('.case a').href")
+            .await;
+        assert!(
+            link.as_str().unwrap().ends_with("/guide/repairing_ids/"),
+            "{link}"
+        );
+        let order =
+            "[...document.querySelectorAll('.risk, main button')].map(it => it.tagName).join(' ')";
+        assert_eq!(browser.evaluate(order).await, "P P P P BUTTON BUTTON");
+    }
 }

@@ -3,21 +3,12 @@
 //! A refusal says what happened, and one next step. If the id is taken, the right step depends on what only the user
 //! knows, so the refusal points to `show`, which lists the [`cases`].
 
+use super::cases::{SHARED, TWICE, cases, force, force_runs, has_first, shares_steps};
 use super::handle::ReplayCheck;
 use super::policy::{Decision, Facts, Force, Refusal, decide};
 use crate::admin::AdminError;
 use crate::db::{DeadLetterEntry, DeadLetterReason, Holder};
 use crate::wording::shell_word;
-
-const REPAIR: &str = "Follow \"Repairing a wrong id\": https://docs.rs/inbox-runtime/latest/inbox_runtime/guide/repairing_ids/";
-const REPUBLISH: &str =
-    "Correct the publisher's `.id(..)`. Publish each event that was not applied under its own id.";
-const REUSED: &str =
-    "The id is normally unique, but the producer has reused it for this one other event.";
-const FROM_NOW_ON: &str = "`retries_vary(true)` on the source drops such retries from now on.\n";
-const LOST: &str = "If it is another event, that event is lost.";
-const TWICE: &str = "If it is a retry of an applied event, that event is applied twice.";
-const SHARED: &str = "If it is another event, it reuses the first one's saved call results, and never makes those calls.";
 
 /// Explains a refusal, and names its exit.
 pub(super) fn refuse(entry: &DeadLetterEntry, facts: &Facts, refusal: Refusal) -> AdminError {
@@ -53,12 +44,18 @@ fn weakest_force(entry: &DeadLetterEntry, facts: &Facts) -> String {
     let reads_id = |force| decide(facts, force) == Decision::ReadId;
     match (&entry.consumer, &entry.message_id) {
         (Some(consumer), Some(id)) if reads_id(Force::Bulk) && !reads_id(Force::ByNumber) => {
+            // Without the tenant, the id would select the dead letters of every tenant.
+            let tenant = entry
+                .tenant
+                .as_deref()
+                .map(|it| format!(" --tenant={}", shell_word(it)));
             format!(
-                "inbox dead-letters replay --all --force --consumer {consumer} --message-id={}",
+                "inbox dead-letters replay --all --force --consumer {consumer}{} --message-id={}",
+                tenant.unwrap_or_default(),
                 shell_word(id)
             )
         }
-        _ => format!("inbox dead-letters replay {} --force", facts.id),
+        _ => force(facts.id),
     }
 }
 
@@ -70,7 +67,13 @@ pub(super) fn check(entry: &DeadLetterEntry, facts: &Facts, is_local: bool) -> R
         Decision::Duplicate => Some(
             "the message was already processed, so its dead letter can be discarded".to_owned(),
         ),
-        Decision::AlreadyQueued => Some("the message is already queued".to_owned()),
+        // An open dead letter blocks the copy, which then ends without running.
+        Decision::AlreadyQueued if facts.is_open => Some(
+            "a copy of the message is waiting, but may never run; do not discard this dead letter, and replay it once \
+             that copy is due"
+                .to_owned(),
+        ),
+        Decision::AlreadyQueued => Some("a copy of the message is waiting".to_owned()),
         Decision::Refuse(why) => {
             let error = refuse(entry, facts, why);
             if matches!(error, AdminError::IdTaken { .. }) {
@@ -109,88 +112,4 @@ fn force_risk(facts: &Facts) -> &'static str {
         }
         _ => "If it has already taken effect, it is applied twice.",
     }
-}
-
-/// Lists the ways in which a message can have got a taken id, the likeliest first. Each has a line for its situation, for
-/// what to do, for each command, and for its risk.
-fn cases(facts: &Facts, is_local: bool) -> Vec<String> {
-    let discard = |id| format!("inbox dead-letters discard {id}");
-    let (id, shares_steps) = (facts.id, shares_steps(facts));
-    let (discard_it, force_it) = (
-        discard(id),
-        format!("inbox dead-letters replay {id} --force"),
-    );
-    let blocked_by = facts.traces.blocked_by.filter(|_| !has_first(facts));
-
-    let wrong_id = format!(
-        "Different events share this id, for example because it is a customer's id.\n\
-         {}\n\
-         Do not discard these dead letters before that. Each may be the only copy of its event.",
-        if is_local { REPUBLISH } else { REPAIR }
-    );
-    let same_event = match blocked_by {
-        Some(other) => format!(
-            "The id is right, and this is the same event as dead letter {other}.\n\
-             Fix what made that one fail. Then run:\n\
-             {discard_it}\ninbox dead-letters replay {other}\n{LOST}"
-        ),
-        // If the first message had finished, force would apply the event twice.
-        None if shares_steps && !has_first(facts) && !is_local => format!(
-            "The id is right, and this is a retry of the same event, which made a call but did not finish.\n\
-             Deploy `retries_vary(true)` on the source. If your data still lacks the event, run:\n\
-             {force_it}\n{SHARED}"
-        ),
-        None => format!(
-            "The id is right, and the producer changed the message when it sent the same event again.\n\
-             {}Once your own data shows that this event was applied, run:\n\
-             {discard_it}\n{LOST}",
-            if is_local { "" } else { FROM_NOW_ON }
-        ),
-    };
-    let other_event = match blocked_by {
-        Some(other) if !shares_steps => format!(
-            "The id is right, and this message corrects the one in dead letter {other}.\n\
-             To run it instead of that one, run:\n\
-             {}\n{force_it}\nIf they are different events, the first one is lost.",
-            discard(other)
-        ),
-        _ if shares_steps || !force_runs(facts) => format!(
-            "{REUSED}\n\
-             Have it sent again under its own id, or complete it by hand if it has made an external call. Then run:\n\
-             {discard_it}\nIf it is only a retry, sending it again applies the event twice."
-        ),
-        _ if has_first(facts) && !facts.traces.may_have_own_step => format!(
-            "{REUSED}\n\
-             If the handler sends idempotency keys, have it sent again under its own id. Otherwise, run:\n\
-             {force_it}\n{TWICE}"
-        ),
-        _ => format!(
-            "The id is right, and your data shows that this event was not applied.\n\
-             Run it under this id:\n\
-             {force_it}\n{TWICE}"
-        ),
-    };
-    vec![wrong_id, same_event, other_event]
-}
-
-/// Returns `true` if force by number queues the message, now or once another one with its id has finished.
-fn force_runs(facts: &Facts) -> bool {
-    matches!(
-        decide(facts, Force::ByNumber),
-        Decision::Run
-            | Decision::ReadId
-            | Decision::Rerun { .. }
-            | Decision::Refuse(Refusal::RowInUse)
-    )
-}
-
-/// Returns `true` if another message with the id was processed, or still will be.
-fn has_first(facts: &Facts) -> bool {
-    [facts.traces.claim, facts.traces.done, facts.traces.waiting].contains(&Some(Holder::Other))
-}
-
-/// Returns `true` if a run under the same id could take another message's result, and so never make its own call.
-fn shares_steps(facts: &Facts) -> bool {
-    let has_other = facts.is_id_taken() || facts.traces.claim == Some(Holder::Other);
-    has_other && facts.traces.may_have_other_step
 }

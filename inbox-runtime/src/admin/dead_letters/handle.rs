@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::cases::ReplayCase;
 use crate::admin::{Admin, ReadOnly, Role};
 use crate::db::InboxDatabase;
 
@@ -68,7 +69,9 @@ pub struct DeadLetters<Db: InboxDatabase, R: Role = ReadOnly> {
 pub enum ReplayOutcome {
     /// The message was queued, and a running inbox will pick it up.
     Queued,
-    /// The message is already waiting or in flight. Nothing was changed.
+    /// The message or an equal copy is waiting or in flight. Nothing was changed.
+    ///
+    /// If the dead letter is still open, it can keep that copy from running. Replay it again once the copy is due.
     AlreadyQueued,
     /// The message was already processed. Nothing was changed.
     Duplicate,
@@ -90,9 +93,9 @@ pub struct ReplayCheck {
     pub obstacle: Option<String>,
     /// If another message has the id: each situation that can have caused that, of which only the user knows the true one.
     ///
-    /// The first line of a case describes the situation, and the last one its risk. Those between say what to do, and
-    /// each command is a line that starts with `inbox`. The list is empty for other dead letters.
-    pub cases: Vec<String>,
+    /// Show them in this order, because an earlier case is the safer one if two seem true. The list is empty for other
+    /// dead letters.
+    pub cases: Vec<ReplayCase>,
     /// Whether to offer [`force_replay`](DeadLetters::force_replay). It is not offered if it would do no more than a
     /// normal replay, only repeat a processed message, or share the steps of another one that has run.
     pub can_force: bool,
@@ -107,7 +110,9 @@ impl fmt::Display for ReplayOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Queued => "queued for replay",
-            Self::AlreadyQueued => "already queued, nothing changed",
+            Self::AlreadyQueued => {
+                "a copy is waiting, nothing changed; if the dead letter is still open, replay it once that copy is due"
+            }
             Self::Duplicate => "already processed, nothing changed",
         })
     }

@@ -2,6 +2,7 @@
 
 mod advice;
 mod bulk;
+mod cases;
 mod change;
 mod facts;
 mod handle;
@@ -14,6 +15,7 @@ use crate::db::{
     InboxDatabase,
 };
 use bulk::Change;
+pub use cases::ReplayCase;
 use change::Record;
 pub use handle::{DeadLetters, ReplayCheck, ReplayOutcome};
 pub(super) use policy::Force;
@@ -212,8 +214,8 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// Queues a dead letter's message for another run, with its attempt count reset.
     ///
     /// The message waits in the database until a running inbox picks it up. The dead letter is closed, and reopens if
-    /// the message fails permanently again. A message that is already queued or processed is left alone, except that
-    /// a [rerun](DeadLetterEntry::rerun) that has not taken effect continues.
+    /// the message fails permanently again. Nothing changes while [a copy waits](ReplayOutcome::AlreadyQueued), or if
+    /// the message was processed, except that a [rerun](DeadLetterEntry::rerun) that has not taken effect continues.
     ///
     /// If the dead letter has no consumer or no valid id, the inbox routes the message or reads its id again. In stored
     /// mode, the message runs before the other waiting messages with the same ordering key.

@@ -9,7 +9,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill, eventually,
     on_each_database_tiered,
 };
-use inbox_runtime::admin::{BulkReport, DeadLetterEntry, DeadLetterReason, Filter};
+use inbox_runtime::admin::{BulkReport, DeadLetterEntry, DeadLetterReason, Filter, ReplayCase};
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, SourceConfig, State, Steps, inbox_handler,
@@ -139,7 +139,7 @@ on_each_database_tiered!(
         }
 
         /// Returns the cases that `show` lists for the oldest dead letter.
-        async fn cases(&self) -> Vec<String> {
+        async fn cases(&self) -> Vec<ReplayCase> {
             let letters = self.sandbox.admin().await.dead_letters();
             letters.check_replay(&self.letters().await[0]).await.unwrap().cases
         }
@@ -243,8 +243,9 @@ on_each_database_tiered!(
         let refusals = errors(&shop.repair(DeadLetterReason::Collision).await);
         shop.assert_once(&["confirmed"], &["placed"]).await;
         assert!(refusals[0].contains("a new id would repeat"), "{refusals:?}");
-        let case = shop.cases().await.remove(2);
-        assert!(case.contains(&format!("under this id:\ninbox dead-letters replay {id} --force")), "{case}");
+        let case = shop.cases().await.remove(3);
+        assert!(case.remedy.ends_with("under this id:"), "{case:?}");
+        assert_eq!(case.commands, [format!("inbox dead-letters replay {id} --force")]);
         shop.sandbox.admin().await.dead_letters().force_replay(id).await.unwrap();
         shop.until_idle().await;
         running.stop().await;
@@ -289,7 +290,7 @@ on_each_database_tiered!(
             shop.until_idle().await;
         }
         running.stop().await;
-        let cases = shop.cases().await.concat();
+        let cases = format!("{:?}", shop.cases().await);
         assert!(cases.contains("the publisher's `.id(..)`"), "{cases}");
         assert!(!cases.contains("--force") && !cases.contains("retries_vary"), "{cases}");
     }
