@@ -4,12 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use inbox_guarantees::nats::TestStream;
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, on_each_database_tiered,
+    BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
+    on_each_database_tiered,
 };
 use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::extract::IdempotencyKey;
 use inbox_runtime::{
-    Envelope, HandlerError, InboxBuilder, SourceConfig, State, Steps, inbox_handler,
+    Envelope, HandlerError, InboxBuilder, SourceConfig, State, Steps, Tx, inbox_handler,
 };
 
 use crate::cli::{inbox, url_of};
@@ -18,6 +21,7 @@ const GUIDE: &str = include_str!("../../../docs/guide/repairing-ids.md");
 
 const WRONG: &str = "payload:/member";
 const RIGHT: &str = "payload:/event_id";
+const SCOPED: &str = "'v2/' || event_id";
 
 /// Returns the contents of a section's code blocks in one language.
 fn blocks(heading: &str, language: &str) -> Vec<&'static str> {
@@ -45,6 +49,7 @@ fn adapted<Db: TestDatabase>(sql: &str) -> String {
                 ID,
                 "JSON_VALUE(CONVERT(payload USING utf8mb4), '$.event_id')",
             ),
+            (SCOPED, "concat('v2/', event_id)"),
         ],
         "SQLite" => &[(ID, "CAST(payload AS TEXT) ->> 'event_id'")],
         _ => &[],
@@ -67,12 +72,14 @@ enum Failure {
     RejectedInTheCall,
     RejectedAfterTheCall,
     Parked,
+    /// Short enough that a broker can delay it.
+    Delayed,
 }
 
 /// The payment provider, and the handler's bug.
 #[derive(Default)]
 struct World {
-    /// The idempotency keys with which each event has made its call.
+    /// The idempotency keys with which each effect has made its call.
     keys: BTreeMap<String, BTreeSet<String>>,
     failure: Option<Failure>,
 }
@@ -82,6 +89,7 @@ impl World {
         match point {
             _ if self.failure != Some(point) => Ok(()),
             Failure::Parked => Err(HandlerError::retry_after(Duration::from_hours(1), "later")),
+            Failure::Delayed => Err(HandlerError::retry_after(Duration::from_secs(5), "soon")),
             _ => Err(HandlerError::reject("a bug")),
         }
     }
@@ -106,6 +114,7 @@ on_each_database_tiered!(
         steps.run("charge", charge).await?;
         fail(Failure::RejectedAfterTheCall)?;
         fail(Failure::Parked)?;
+        fail(Failure::Delayed)?;
         let order = OrderPlaced { account: booking.member, amount: 1 };
         bill!(Db, order, booking.event_id, steps.begin().await);
         Ok(())
@@ -116,18 +125,55 @@ on_each_database_tiered!(
         book(booking, steps, world).await
     }
 
+    /// A second consumer of the same source. Its effects are named `towel EVENT`.
+    #[inbox_handler(consumer = "towels")]
+    async fn lend(booking: Booking, steps: Steps<Db>, world: State<Shared>) -> Result<(), HandlerError> {
+        book(Booking { event_id: format!("towel {}", booking.event_id), ..booking }, steps, world).await
+    }
+
+    /// Makes its call without a step, so the inbox has no record of it.
+    #[inbox_handler(consumer = "gym")]
+    async fn book_with_key(
+        booking: Booking,
+        tx: &mut Tx<Db>,
+        key: IdempotencyKey,
+        State(world): State<Shared>,
+    ) -> Result<(), HandlerError> {
+        world.lock().unwrap().keys.entry(booking.event_id.clone()).or_default().insert(key.step("charge"));
+        world.lock().unwrap().fail(Failure::RejectedAfterTheCall)?;
+        world.lock().unwrap().fail(Failure::Parked)?;
+        let order = OrderPlaced { account: booking.member, amount: 1 };
+        bill!(Db, order, booking.event_id, tx);
+        Ok(())
+    }
+
     struct Gym {
         sandbox: Sandbox<Db>,
         world: Shared,
         is_stored: bool,
+        has_towels: bool,
         events: Mutex<BTreeSet<String>>,
     }
 
     impl Gym {
         async fn new(is_stored: bool) -> Self {
             let sandbox = Db::fresh(12).await;
-            sandbox.run("CREATE VIEW bookings AS SELECT msg_id AS event_id FROM ledger").await;
-            Self { sandbox, world: Shared::default(), is_stored, events: Mutex::default() }
+            sandbox.run("CREATE VIEW bookings AS SELECT msg_id AS event_id FROM ledger WHERE msg_id NOT LIKE 'towel %'").await;
+            sandbox.run("CREATE VIEW rentals AS SELECT substr(msg_id, 7) AS event_id FROM ledger WHERE msg_id LIKE 'towel %'").await;
+            Self { sandbox, world: Shared::default(), is_stored, has_towels: false, events: Mutex::default() }
+        }
+
+        /// Returns the guide's commands or SQL for each consumer of the source.
+        fn for_each_consumer(&self, text: &str) -> Vec<String> {
+            let of_towels = self.has_towels.then(|| text.replace("gym", "towels").replace("bookings", "rentals"));
+            Vec::from_iter([text.to_owned()].into_iter().chain(of_towels))
+        }
+
+        /// Takes step 2.
+        async fn import(&self) {
+            for sql in self.for_each_consumer(blocks("The steps", "sql")[1]) {
+                self.sandbox.run(&adapted::<Db>(&sql)).await;
+            }
         }
 
         fn source(&self, place: &str) -> SourceConfig {
@@ -138,11 +184,20 @@ on_each_database_tiered!(
 
         fn inbox(&self, source: SourceConfig) -> InboxBuilder<Db> {
             let builder = self.sandbox.builder().source("orders", source);
-            let builder = builder.state(Arc::clone(&self.world)).fast_polls();
+            let mut builder = builder.state(Arc::clone(&self.world)).fast_polls();
+            if self.has_towels {
+                builder = builder.register(lend::handler());
+            }
             match self.is_stored {
                 true => builder.register(book_later::handler()),
                 false => builder.register(book::handler()),
             }
+        }
+
+        /// Unlike a handler with steps, this one also runs a message whose id is parked.
+        async fn start_without_steps(&self, place: &str) -> Running {
+            let builder = self.sandbox.builder().source("orders", self.source(place)).state(Arc::clone(&self.world));
+            builder.register(book_with_key::handler()).fast_polls().start().await
         }
 
         fn publish(&self, event: &str, member: &str, sent_at: u8) {
@@ -178,16 +233,20 @@ on_each_database_tiered!(
 
         /// Runs the query of step 1.
         async fn unfinished(&self) -> i64 {
-            self.sandbox.number(blocks("The steps", "sql")[0]).await
+            let mut unfinished = 0;
+            for sql in self.for_each_consumer(blocks("The steps", "sql")[0]) {
+                unfinished += self.sandbox.number(&sql).await;
+            }
+            unfinished
         }
 
         /// Takes steps 4 and 5.
         async fn deploy_and_replay(&self, source: impl Fn() -> SourceConfig) -> Running {
             let refused = self.inbox(source()).build().await.unwrap_err().to_string();
-            assert!(refused.contains("Repairing a wrong id"), "{refused}");
+            assert!(refused.contains("Repairing a wrong id") && !refused.contains("to keep the ids"), "{refused}");
             self.run(&refused).await;
             let running = self.inbox(source()).start().await;
-            self.run(blocks("The steps", "sh")[0]).await;
+            self.run(&self.for_each_consumer(blocks("The steps", "sh")[0]).join("\n")).await;
             self.until_idle().await;
             running
         }
@@ -196,23 +255,31 @@ on_each_database_tiered!(
         async fn assert_repaired(&self, running: Running) {
             self.until_idle().await;
             running.stop().await;
-            let list = self.run(blocks("The steps", "sh")[1]).await;
-            assert!(!list.contains("gym"), "{list}");
+            let list = self.run(&self.for_each_consumer(blocks("The steps", "sh")[1]).join("\n")).await;
+            assert!(!list.contains("gym") && !list.contains("towels"), "{list}");
             assert_eq!(self.unfinished().await, 0);
             let mut ledger = self.sandbox.ledger().await;
             ledger.sort();
-            assert_eq!(ledger, Vec::from_iter(self.events.lock().unwrap().clone()));
+            let mut effects = self.events.lock().unwrap().clone();
+            if self.has_towels {
+                effects.extend(effects.clone().iter().map(|event| format!("towel {event}")));
+            }
+            assert_eq!(ledger, Vec::from_iter(effects));
             let keys = &self.world.lock().unwrap().keys;
             assert!(keys.keys().eq(&ledger) && keys.values().all(|it| it.len() == 1), "{keys:?}");
             assert_eq!(BTreeSet::from_iter(keys.values()).len(), ledger.len());
         }
 
-        /// Returns the paragraph of `show` that mentions `situation`.
+        /// Returns the first paragraph of `show` that mentions `situation`.
         async fn case(&self, letter: i64, situation: &str) -> String {
             let shown = self.run(&format!("inbox dead-letters show {letter}")).await;
             let (_, cases) = shown.split_once("Which of these is true?").expect(&shown);
             let case = cases.split("\n\n").find(|it| it.contains(situation));
             case.expect(&shown).to_owned()
+        }
+
+        async fn complete_by_hand(&self, event: &str) {
+            self.sandbox.run(&format!("INSERT INTO ledger (account, amount, msg_id) VALUES ('m-1', 1, '{event}')")).await;
         }
 
         async fn newest_letter(&self) -> i64 {
@@ -221,9 +288,9 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_steps_apply_each_event_once_despite_varying_retries_and_a_backlog() {
+    async fn the_steps_apply_each_event_once_for_two_consumers_despite_varying_retries_and_a_backlog() {
         for is_stored in [false, true] {
-            let gym = Gym::new(is_stored).await;
+            let gym = Gym { has_towels: true, ..Gym::new(is_stored).await };
             let publish = |events: std::ops::Range<u8>, sent_at| {
                 events.for_each(|it| gym.publish(&format!("e-{it}"), &format!("m-{}", it % 8), sent_at));
             };
@@ -233,13 +300,13 @@ on_each_database_tiered!(
             gym.until_idle().await;
             running.stop().await;
             assert_eq!(gym.unfinished().await, 0);
-            assert_eq!(gym.sandbox.ledger_total().await, 8);
+            assert_eq!(gym.sandbox.ledger_total().await, 16);
             let case = gym.case(gym.newest_letter().await, "Different events").await;
             assert!(case.contains(GUIDE.lines().next().unwrap().trim_start_matches("# ")), "{case}");
 
             // These wait at the broker: retries of applied and of dead-lettered events, and new ones.
             publish(0..30, 3);
-            gym.sandbox.run(&adapted::<Db>(blocks("The steps", "sql")[1])).await;
+            gym.import().await;
             assert_eq!(gym.sandbox.texts(blocks("Calls that were made", "sql")[0]).await, [""; 0]);
             let running = gym.deploy_and_replay(|| gym.source(RIGHT).retries_vary(true)).await;
             publish(0..30, 4);
@@ -286,6 +353,70 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn twins_that_both_failed_run_once() {
+        let gym = Gym::new(false).await;
+        let running = gym.inbox(gym.source(WRONG)).start().await;
+        for (event, member, reason) in [("e-1", "m-1", "rejected"), ("e-2", "m-2", "attempts_exhausted")] {
+            for sent_at in [1, 2] {
+                gym.send(event, member, sent_at, Some(Failure::RejectedBeforeTheCall)).await;
+            }
+            // If the two had run concurrently, neither would have been blocked.
+            gym.sandbox.run(&format!("UPDATE inbox_dead_letters SET reason = '{reason}' WHERE message_id = '{member}'")).await;
+        }
+        running.stop().await;
+
+        let commands = blocks("Originals that never", "sh");
+        gym.sandbox.run(&adapted::<Db>(blocks("Originals that never", "sql")[0])).await;
+        let running = gym.deploy_and_replay(|| gym.source(RIGHT).retries_vary(true)).await;
+        let replay = format!("{} --yes", commands[1].trim_start_matches("inbox "));
+        let refused = inbox(&url_of(&gym.sandbox), &replay, 1).await;
+        assert!(refused.contains("(`rejected`)") && refused.contains("(`attempts_exhausted`)"), "{refused}");
+        gym.run(commands[2]).await;
+        gym.assert_repaired(running).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn retries_that_wait_in_nats_end_under_their_old_ids() {
+        let (gym, stream) = (Gym::new(false).await, TestStream::new(serde_json::json!({})).await);
+        let source = |place| SourceConfig::new(stream.source()).id(place);
+        let count = async |field: &str| stream.consumer().await[field].as_u64().unwrap();
+        let at_broker = async || {
+            let row = GUIDE.lines().find(|it| it.starts_with("| NATS")).unwrap();
+            let mut total = 0;
+            for field in row.rsplit(" | ").next().unwrap().split('`').skip(1).step_by(2) {
+                total += count(field).await;
+            }
+            total
+        };
+        let publish = async |event: &str, member| {
+            gym.events.lock().unwrap().insert(event.to_owned());
+            stream.publish(booking(event, member, 1)).await;
+        };
+        let running = gym.inbox(source(WRONG)).start().await;
+        for event in ["e-1", "e-2"] {
+            publish(event, "m-1").await;
+            stream.until_all_acked().await;
+        }
+        gym.world.lock().unwrap().failure = Some(Failure::Delayed);
+        publish("e-3", "m-2").await;
+        eventually("its call", || async { gym.world.lock().unwrap().keys.contains_key("e-3") }).await;
+        running.stop().await;
+        gym.world.lock().unwrap().failure = None;
+
+        // Step 1. Only the broker's count shows the message that has made its call.
+        assert_eq!((gym.unfinished().await, count("num_pending").await), (0, 0));
+        while at_broker().await > 0 {
+            let running = gym.inbox(source(WRONG)).start().await;
+            stream.until_all_acked().await;
+            running.stop().await;
+        }
+        gym.import().await;
+        let running = gym.deploy_and_replay(|| source(RIGHT)).await;
+        stream.until_all_acked().await;
+        gym.assert_repaired(running).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn an_event_whose_call_was_made_under_the_wrong_id_is_completed_by_hand() {
         let gym = Gym::new(false).await;
         let running = gym.inbox(gym.source(WRONG)).start().await;
@@ -297,9 +428,9 @@ on_each_database_tiered!(
         running.stop().await;
 
         assert_eq!(gym.sandbox.texts(blocks("Calls that were made", "sql")[0]).await, ["m-1"]);
-        gym.sandbox.run("INSERT INTO ledger (account, amount, msg_id) VALUES ('m-1', 1, 'e-1')").await;
+        gym.complete_by_hand("e-1").await;
         gym.run(&format!("inbox dead-letters discard {retry}")).await;
-        gym.sandbox.run(&adapted::<Db>(blocks("The steps", "sql")[1])).await;
+        gym.import().await;
         gym.publish("e-1", "m-1", 3);
         let source = || gym.source(RIGHT).retries_vary(true);
         gym.assert_repaired(gym.deploy_and_replay(source).await).await;
@@ -314,9 +445,8 @@ on_each_database_tiered!(
         }
         running.stop().await;
 
-        let scoped = "concat('v2/', event_id)";
-        assert!(GUIDE.contains(scoped) && GUIDE.contains(r#".id_scope("v2")"#));
-        let import = blocks("The steps", "sql")[1].replacen("event_id", scoped, 1);
+        assert!(GUIDE.contains(SCOPED) && GUIDE.contains(r#".id_scope("v2")"#));
+        let import = blocks("The steps", "sql")[1].replacen("event_id", SCOPED, 1);
         gym.sandbox.run(&adapted::<Db>(&import)).await;
         let source = || gym.source(RIGHT).id_scope("v2").retries_vary(true);
         gym.assert_repaired(gym.deploy_and_replay(source).await).await;
@@ -341,11 +471,100 @@ on_each_database_tiered!(
             gym.send("e-1", "m-1", 2, None).await;
             running.stop().await;
 
-            let case = gym.case(gym.newest_letter().await, "The id is right, and th").await;
+            let case = gym.case(gym.newest_letter().await, "same event").await;
             let source = gym.source(RIGHT).retries_vary(case.contains("retries_vary"));
             let running = gym.inbox(source).start().await;
             gym.run(&case).await;
             gym.assert_repaired(running).await;
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_first_case_with_a_right_id_applies_a_correction_once() {
+        for (has_called, is_discarded) in [(false, false), (false, true), (true, false), (true, true)] {
+            let gym = Gym::new(false).await;
+            let running = gym.inbox(gym.source(RIGHT)).start().await;
+            match has_called {
+                true => gym.send("e-1", "m-1", 1, Some(Failure::RejectedAfterTheCall)).await,
+                false => gym.sandbox.deliver(Envelope::new(r#"{"event_id":"e-1"}"#)).await,
+            }
+            if is_discarded {
+                gym.run("inbox dead-letters discard 1").await;
+            }
+            gym.send("e-1", "m-1", 2, None).await;
+
+            let case = gym.case(gym.newest_letter().await, "The id is right").await;
+            assert!(case.contains("this message corrects"), "{case}");
+            if case.contains("so complete the event by hand") {
+                gym.complete_by_hand("e-1").await;
+            }
+            gym.run(&case).await;
+            gym.assert_repaired(running).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_event_with_a_reused_id_is_sent_again_whatever_became_of_the_first() {
+        use Failure::*;
+        for (failure, command) in [
+            (None, ""),
+            (Some(RejectedBeforeTheCall), ""),
+            (Some(RejectedAfterTheCall), ""),
+            (Some(Parked), "inbox waiting dead-letter --consumer gym"),
+            (Some(RejectedBeforeTheCall), "inbox dead-letters discard 1"),
+        ] {
+            // Here, the member stands for an id that is normally unique.
+            let gym = Gym::new(false).await;
+            let running = gym.inbox(gym.source(WRONG)).start().await;
+            gym.send("e-1", "m-1", 1, failure).await;
+            gym.run(command).await;
+            if command.contains("discard") {
+                gym.events.lock().unwrap().clear();
+            }
+            gym.send("e-2", "m-1", 1, None).await;
+
+            let case = gym.case(gym.newest_letter().await, "reused it").await;
+            assert!(case.contains("Have it sent again under its own id"), "{case}");
+            gym.send("e-2", "m-2", 1, None).await;
+            gym.run(&case).await;
+            gym.run("inbox dead-letters replay --all --consumer gym").await;
+            gym.assert_repaired(running).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_overtaken_event_that_has_made_a_call_without_a_step_is_completed_by_hand() {
+        let gym = Gym::new(false).await;
+        let running = gym.start_without_steps(WRONG).await;
+        gym.send("e-1", "m-1", 1, Some(Failure::Parked)).await;
+        gym.send("e-2", "m-1", 1, None).await;
+        gym.run("inbox waiting retry --all --consumer gym").await;
+        gym.until_idle().await;
+
+        let case = gym.case(gym.newest_letter().await, "reused it").await;
+        match case.contains("by hand if it has made an external call") {
+            true => gym.complete_by_hand("e-1").await,
+            false => gym.send("e-1", "m-2", 1, None).await,
+        }
+        running.stop().await;
+        assert_eq!(gym.sandbox.ledger().await, ["e-2", "e-1"]);
+        assert_eq!(gym.world.lock().unwrap().keys["e-1"].len(), 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_dead_letter_whose_copy_waits_is_replayed_once_that_is_due() {
+        let gym = Gym::new(false).await;
+        let running = gym.start_without_steps(RIGHT).await;
+        gym.send("e-1", "m-1", 1, Some(Failure::Parked)).await;
+        gym.send("e-1", "m-1", 1, Some(Failure::RejectedAfterTheCall)).await;
+        for command in ["inbox dead-letters show 1", "inbox dead-letters replay 1"] {
+            let output = gym.run(command).await;
+            assert!(output.contains("replay it once that copy is due"), "{output}");
+        }
+        gym.run("inbox waiting retry --all --consumer gym").await;
+        gym.until_idle().await;
+        assert_eq!(gym.sandbox.ledger_total().await, 0);
+        gym.run("inbox dead-letters replay 1").await;
+        gym.assert_repaired(running).await;
     }
 );
