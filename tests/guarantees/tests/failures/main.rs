@@ -25,6 +25,8 @@ mod hook;
 #[cfg(feature = "servers")]
 mod parking;
 #[cfg(feature = "servers")]
+mod renamed_consumer;
+#[cfg(feature = "servers")]
 mod renamed_source;
 #[cfg(feature = "servers")]
 mod repeated;
