@@ -24,7 +24,8 @@ pub(super) fn have_same_filters(one: &Value, other: &Value, stream: &Value) -> b
     one == other || (cover_stream(&one, stream) && cover_stream(&other, stream))
 }
 
-fn cover_stream(filters: &BTreeSet<&str>, stream: &Value) -> bool {
+/// Returns `true` if `filters` match every subject of the stream with this configuration.
+pub(super) fn cover_stream(filters: &BTreeSet<&str>, stream: &Value) -> bool {
     let mut subjects = Vec::from_iter(strings(&stream["subjects"]));
     // The stream may be unreadable or a mirror, and sources and transforms store subjects that it does not list.
     if subjects.is_empty()

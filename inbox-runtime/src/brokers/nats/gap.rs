@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use super::filters::{cover_stream, filters};
+
 /// The positions at one check.
 #[derive(Debug, Clone)]
 pub(super) struct Positions {
@@ -21,9 +23,7 @@ impl Positions {
         let (kept, wanted) = (&stream["config"], &consumer["config"]);
         let is_compacted =
             kept["max_msgs_per_subject"].as_i64() > Some(0) || kept["allow_rollup_hdrs"] == true;
-        let is_filtered =
-            !wanted["filter_subject"].is_null() || !wanted["filter_subjects"].is_null();
-        if is_compacted || is_filtered {
+        if is_compacted || !cover_stream(&filters(wanted), kept) {
             return None;
         }
         Some(Self {
@@ -77,5 +77,8 @@ mod tests {
         assert_eq!(missed(json!({"allow_rollup_hdrs": true}), json!({})), None);
         assert_eq!(missed(json!({}), json!({"filter_subject": "a"})), None);
         assert_eq!(missed(json!({}), json!({"filter_subjects": ["a"]})), None);
+        let two = || json!({"subjects": ["a", "b"]});
+        assert_eq!(missed(two(), json!({"filter_subject": "a"})), None);
+        assert_eq!(missed(two(), json!({"filter_subject": "*"})), Some(6));
     }
 }

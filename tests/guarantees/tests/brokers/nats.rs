@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use inbox_core::adapter::{BrokerInfo, ConsumerLimits, Publisher as _, Source};
+use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::dispatch::{
     Serve as _, assert_runs, held_order, in_one_transaction, is_shared,
 };
@@ -21,6 +22,7 @@ use inbox_runtime::brokers::PublishError;
 use inbox_runtime::brokers::nats::{ConsumerDeclaration, DeliverFrom, JetStreamSource, Nats};
 use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::extract::Attempt;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::testing::{FailPoint, TimeLimit};
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, MessageId, SourceConfig, State, Tx, inbox_handler,
@@ -740,6 +742,25 @@ async fn a_declaration_without_a_filter_accepts_only_a_consumer_of_the_whole_str
         assert_eq!(problem(&sandbox, stream.source()).await, None);
         stream.delete_consumer().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_filter_that_covers_the_stream_does_not_hide_deleted_messages() {
+    let sandbox = Postgres::fresh(6).await;
+    let stream = TestStream::without_consumer(&environment("NATS_URL"), json!({})).await;
+    let whole = json!({ "filter_subject": format!("{}.>", stream.name) });
+    stream.make_consumer(whole).await;
+    for id in ["lost", "m-2"] {
+        stream.publish(order(id)).await;
+    }
+    stream.trim().await;
+
+    let builder = of(&sandbox, &Runs::new()).source("orders", stream.source());
+    let running = builder.start().await;
+    sandbox.until_count(1, "ledger").await;
+    until_listed(&sandbox, 1, AlertKind::MessagesMissed).await;
+    running.stop().await;
+    sandbox.assert_stored_exactly(["m-2".to_owned()]).await;
 }
 
 /// Follows the guide, after a version that removes its filter has been refused.
