@@ -1,7 +1,7 @@
 //! Words the dead letter of a message whose id is taken.
 //!
 //! The text offers no remedy, because the right one depends on what only the user knows, and a wrong one loses events.
-//! `inbox dead-letters show` lists the cases, from `admin/dead_letters/advice.rs`.
+//! `inbox dead-letters show` lists the cases, from `admin/dead_letters/cases.rs`.
 
 use crate::db::{Difference, FailureText};
 

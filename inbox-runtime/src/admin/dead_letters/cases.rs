@@ -198,7 +198,7 @@ fn other_event(facts: &Facts) -> ReplayCase {
         );
     }
     let remedy = match facts.traces.may_have_own_step {
-        true => "It has made its calls, so run it under this id:".to_owned(),
+        true => "It has made a call under this id, which a new id would repeat. Run:".to_owned(),
         false => format!(
             "Have it {RESEND}. Then discard this dead letter. If the handler never makes such calls, you can instead \
              run:"

@@ -244,7 +244,7 @@ on_each_database_tiered!(
         shop.assert_once(&["confirmed"], &["placed"]).await;
         assert!(refusals[0].contains("a new id would repeat"), "{refusals:?}");
         let case = shop.cases().await.remove(3);
-        assert!(case.remedy.ends_with("under this id:"), "{case:?}");
+        assert!(case.remedy.contains("has made a call under this id"), "{case:?}");
         assert_eq!(case.commands, [format!("inbox dead-letters replay {id} --force")]);
         shop.sandbox.admin().await.dead_letters().force_replay(id).await.unwrap();
         shop.until_idle().await;
