@@ -55,7 +55,7 @@ pub(super) async fn find_primary(
 #[cfg(feature = "tls")]
 fn encrypted(client: SentinelClientBuilder, tls: &Tls) -> SentinelClientBuilder {
     // redis 1.8 takes no provider, and panics if the program has two and no default. This keeps an existing default.
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    let _ = crate::brokers::tls::client::fallback_provider().install_default();
     let certificates = redis::TlsCertificates {
         root_cert: tls.ca.clone(),
         client_tls: tls.identity.clone().map(|identity| redis::ClientTlsConfig {

@@ -57,7 +57,7 @@ impl Tls {
         }
         // In rustls 0.23, `ClientConfig::builder` panics if the program has two providers and no default.
         let provider = CryptoProvider::get_default().cloned();
-        let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
+        let provider = provider.unwrap_or_else(|| Arc::new(fallback_provider()));
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("the default rustls provider is unusable: {error}"))?
@@ -73,6 +73,17 @@ impl Tls {
             format!("`Tls::client_certificate` is invalid ({error}); pass an X.509 v3 certificate and its own key")
         })
     }
+}
+
+/// Returns the provider for a program that has not installed a default one.
+///
+/// rustls 0.23.48 deprecates `ring` because it has no post-quantum key exchange. It stays our fallback, because the
+/// NATS client is built with it too, and aws-lc-rs would add a large C library to every build. A program that wants
+/// another provider installs that as the default.
+// Not `expect`, because an application may have locked an older rustls.
+#[allow(deprecated)]
+pub(in crate::brokers) fn fallback_provider() -> CryptoProvider {
+    ring::default_provider()
 }
 
 fn certificates(pem: &[u8], setting: &str) -> Result<Vec<CertificateDer<'static>>, String> {

@@ -3,7 +3,7 @@
 use std::fmt;
 
 #[cfg(feature = "tls")]
-mod client;
+pub(super) mod client;
 
 /// Covers both certificates, because a server that rejects the client's may only close the connection.
 pub(super) const TLS_REMEDY: &str = "check that the server accepts TLS on this port, that its certificate is for this \
