@@ -451,6 +451,8 @@ fn admin(brokers: &str) -> AdminClient<DefaultClientContext> {
 fn config(brokers: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", brokers);
+    // A producer would otherwise bring back a topic that its test has deleted.
+    config.set("allow.auto.create.topics", "false");
     config
 }
 

@@ -97,7 +97,8 @@ impl Kafka {
     /// feature there.
     ///
     /// `topic.metadata.refresh.interval.ms` defaults to 10 seconds, so that clients soon notice new partitions and
-    /// leaders.
+    /// leaders. `allow.auto.create.topics` defaults to `false`, so that no client creates a topic with a misspelled
+    /// name.
     ///
     /// # Examples
     ///
@@ -118,6 +119,8 @@ impl Kafka {
         config.set_log_level(RDKafkaLogLevel::Warning);
         // A frozen broker keeps its connections open, so only a refresh reveals that its partitions have moved.
         config.set("topic.metadata.refresh.interval.ms", "10000");
+        // Producers and brokers both default to creating topics, so a misspelled destination would count as sent.
+        config.set("allow.auto.create.topics", "false");
         for (name, value) in defaults {
             config.set(*name, *value);
         }

@@ -41,6 +41,9 @@ const DEFAULTS: [(&str, &str); 4] = [
 /// producer is idempotent, so its internal retries do not create duplicates. If no delivery report arrives, the publish
 /// fails, although the broker may have stored the message.
 ///
+/// The topic must exist, even if the brokers have `auto.create.topics.enable`. To let them create it,
+/// [`set`](Self::set) `allow.auto.create.topics` to `true`. Messages to a misspelled topic then count as sent.
+///
 /// The publisher connects on its first publish, and creates a new client after a timeout, or after an authentication or
 /// connection failure. Clones share the client.
 ///

@@ -139,8 +139,7 @@ async fn redis_reconnects_with_a_new_password_and_does_not_log_it() {
 /// Returns the settings of a Kafka broker that requires this password for the user `inbox`.
 fn wanting(password: &str) -> &'static str {
     format!(
-        "auto.create.topics.enable=true\n\
-         listener.security.protocol.map=PLAINTEXT:SASL_PLAINTEXT,TLS:SASL_SSL,OAUTH:SASL_PLAINTEXT,\
+        "listener.security.protocol.map=PLAINTEXT:SASL_PLAINTEXT,TLS:SASL_SSL,OAUTH:SASL_PLAINTEXT,\
          CONTROLLER:PLAINTEXT\n\
          sasl.enabled.mechanisms=PLAIN\n\
          sasl.mechanism.inter.broker.protocol=PLAIN\n\
@@ -218,7 +217,9 @@ mod slow {
             .set("session.timeout.ms", "6000");
         let publisher = cluster
             .publisher()
-            .set("security.protocol", "sasl_plaintext");
+            .set("security.protocol", "sasl_plaintext")
+            // The fixture cannot log in to create the topic.
+            .set("allow.auto.create.topics", "true");
         let rotate = async {
             block_in_place(|| server.restart_with("KAFKA_EXTRA_CONF", wanting("hunter3")));
             // The client alone cannot distinguish a wrong password from an unreachable broker.

@@ -1,12 +1,15 @@
 //! Messages travel from an outbox through each broker to another inbox, and keep their ids, creation times, trace
 //! context and order. A message that the broker can never accept does not block others.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::{
-    BuilderExt as _, TestDatabase as _, environment, eventually, kafka, nats, rabbitmq, redis, sqs,
+    BuilderExt as _, TestDatabase as _, environment, eventually, kafka, nats, order, rabbitmq,
+    redis, sqs,
 };
-use inbox_runtime::adapter::Source;
+use inbox_runtime::adapter::{ConsumerLimits, Source};
 use inbox_runtime::brokers::Publisher;
 use inbox_runtime::brokers::nats::Nats;
 use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
@@ -14,10 +17,13 @@ use inbox_runtime::brokers::redis::Redis;
 use inbox_runtime::brokers::sqs::Sqs;
 use inbox_runtime::config::Retention;
 use inbox_runtime::extract::Tenant;
-use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::monitor::AlertKind;
+use inbox_runtime::outbox::{Publish as _, RelayPolicy};
 use inbox_runtime::{Envelope, HandlerError, Inbox, MessageId, Place, Tx, inbox_handler};
 use serde_json::json;
 use sqlx::Sqlite;
+
+use super::support::billing;
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -114,6 +120,42 @@ async fn kafka() {
         &impossible,
     )
     .await;
+}
+
+/// The broker has Kafka's default, which is to create a topic for any client that allows it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_misspelled_kafka_topic_is_not_created_and_its_messages_can_be_redirected() {
+    let (sandbox, topic) = tokio::join!(Sqlite::fresh(5), kafka::TestTopic::new(1));
+    let misspelled = format!("{}s", topic.name);
+    let ids = Vec::from_iter((0..10).map(|number| format!("m-{number}")));
+    let mut tx = sandbox.pool.begin().await.unwrap();
+    for id in &ids {
+        let publishing = tx.publish_bytes(&misspelled, order(id).payload);
+        publishing.id(id).await.unwrap();
+    }
+    tx.commit().await.unwrap();
+
+    let policy = RelayPolicy::default().unroutable_for(Duration::ZERO);
+    let inbox = billing(&sandbox, topic.source()).relay(topic.publisher.clone());
+    let running = inbox.relay_policy(policy).start().await;
+    sandbox
+        .until_count(10, "inbox_outbox WHERE status = 'dead'")
+        .await;
+    until_listed(&sandbox, 1, AlertKind::OutboxDeadLetters).await;
+
+    // A source's clients do not create it either.
+    let source = kafka::quick(&topic.brokers, &misspelled, "billing");
+    let limits = ConsumerLimits::new(NonZeroUsize::MIN, Duration::from_secs(30), 5);
+    source.inspect(&limits).await.unwrap_err();
+    let _ = source.queue_depth().await;
+    let error = source.open(NonZeroUsize::MIN).await.unwrap_err();
+    assert!(error.to_string().contains("there is no topic"), "{error}");
+
+    let outbox = sandbox.admin().await.outbox();
+    assert_eq!(outbox.redirect(&misspelled, &topic.name).await.unwrap(), 10);
+    sandbox.until_count(10, "ledger").await;
+    running.stop().await;
+    sandbox.assert_stored_exactly(ids).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
