@@ -59,6 +59,13 @@ struct Node {
     shown: String,
 }
 
+/// A connection to one node.
+pub(super) struct Connected {
+    pub(super) connection: Connection,
+    /// `None` if the node has not stated it.
+    pub(super) major_version: Option<u32>,
+}
+
 impl RabbitMq {
     /// Creates the settings for the server at `url`, which has the form `amqp://user:password@host:port/vhost`.
     ///
@@ -238,14 +245,14 @@ impl RabbitMq {
     }
 
     /// Tries the nodes in order. The attempts overlap, so that a frozen node cannot use up the caller's timeout.
-    pub(super) async fn connect(&self) -> Result<Connection, SourceError> {
+    pub(super) async fn connect(&self) -> Result<Connected, SourceError> {
         let endpoint = self.locator.endpoint().await?;
         let mut untried = self.nodes(&endpoint).map_err(SourceError::new)?.into_iter();
         let (mut attempts, mut failures) = (FuturesUnordered::new(), Vec::new());
         loop {
             attempts.extend(untried.next().map(|node| self.connect_to(node)));
             match tokio::time::timeout(HEAD_START, attempts.next()).await {
-                Ok(Some(Ok(connection))) => return Ok(connection),
+                Ok(Some(Ok(connected))) => return Ok(connected),
                 Ok(Some(Err(failure))) => failures.push(failure),
                 Ok(None) => return Err(SourceError::new(failures.join("; "))),
                 Err(_still_connecting) => {}
@@ -253,7 +260,7 @@ impl RabbitMq {
         }
     }
 
-    async fn connect_to(&self, node: Node) -> Result<Connection, String> {
+    async fn connect_to(&self, node: Node) -> Result<Connected, String> {
         let Node {
             address,
             tls,
@@ -268,6 +275,8 @@ impl RabbitMq {
             .connection_timeout
             .map_or(CONNECT_TIMEOUT, Duration::from_millis);
         let encrypted = tls.is_some();
+        let version = wire::ServerVersion::default();
+        let of_stream = version.clone();
         let connecting = Connection::connector(
             address,
             wire::runtime(),
@@ -275,14 +284,20 @@ impl RabbitMq {
             async move |address, _| {
                 match tokio::time::timeout(limit, open(&address, tls.as_ref())).await {
                     // The guard has to see decrypted frames.
-                    Ok(stream) => Ok(AsyncTcpStream::Plain(wire::Guarded::new(stream?))),
+                    Ok(stream) => {
+                        let guarded = wire::Guarded::new(stream?, of_stream.clone());
+                        Ok(AsyncTcpStream::Plain(guarded))
+                    }
                     Err(_) => Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into()),
                 }
             },
             properties,
         );
         match tokio::time::timeout(limit, connecting).await {
-            Ok(Ok(connection)) => Ok(connection),
+            Ok(Ok(connection)) => Ok(Connected {
+                connection,
+                major_version: version.major(),
+            }),
             Ok(Err(error)) => Err(connect_error(&shown, &error, encrypted)),
             Err(_) => Err(format!(
                 "RabbitMQ at {shown} did not respond within {limit:?}: check the host and port in the URL"

@@ -146,7 +146,7 @@ impl RabbitMqPublisher {
             return Ok(Arc::clone(pool));
         }
         *slot = None;
-        let pool = Arc::new(ChannelPool::new(self.broker.connect().await?));
+        let pool = Arc::new(ChannelPool::new(self.broker.connect().await?.connection));
         *slot = Some(Arc::clone(&pool));
         Ok(pool)
     }

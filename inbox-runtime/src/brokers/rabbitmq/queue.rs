@@ -11,6 +11,7 @@ use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection};
 
 use super::amqp::{is_soft, reason, short};
+use super::broker::Connected;
 use super::declaration::{
     Argument, Arguments, DEAD_LETTER_EXCHANGE, DELIVERY_LIMIT, Declaration, QUEUE_TYPE, table,
 };
@@ -42,6 +43,8 @@ pub(super) struct Queue {
     pub(super) rejection: Option<lapin::Error>,
     options: QueueDeclareOptions,
     arguments: Arguments,
+    /// The server's major version, if it is known.
+    major_version: Option<u32>,
 }
 
 impl Queue {
@@ -56,16 +59,19 @@ impl Queue {
                 ..QueueDeclareOptions::default()
             },
             arguments: declaration.arguments(),
+            major_version: None,
         }
     }
 
     /// Changes nothing and consumes no message. Settings that the server does not reveal stay as in `expected`.
     pub(super) async fn inspect(
-        connection: &Connection,
+        server: &Connected,
         name: &str,
         expected: &Declaration,
     ) -> Result<Self, SourceError> {
+        let connection = &server.connection;
         let mut queue = Self::guess(name, expected);
+        queue.major_version = server.major_version;
         let name = short(name).map_err(SourceError::new)?;
         let mut channel = queue.channel(connection).await?;
         match counts(&channel, name.clone()).await {
@@ -132,11 +138,25 @@ impl Queue {
         Some(())
     }
 
-    /// Returns the queue's own `x-delivery-limit`. Since RabbitMQ 4, a negative value means no limit.
+    /// Returns the queue's own `x-delivery-limit`, as the server applies it.
     pub(super) fn delivery_limit(&self) -> Option<i64> {
         match self.arguments.get(DELIVERY_LIMIT) {
             Some(Argument::Number(limit @ 0..)) => Some(*limit),
-            _ => None,
+            _ => self.has_negative_limit_as_zero().then_some(0),
+        }
+    }
+
+    /// A negative limit means none only since RabbitMQ 4. A server of an unknown version may be older.
+    fn has_negative_limit_as_zero(&self) -> bool {
+        let limit = self.arguments.get(DELIVERY_LIMIT);
+        matches!(limit, Some(Argument::Number(..0))) && self.major_version < Some(4)
+    }
+
+    /// Explains a limit of 0 to an operator who sees -1. Follows the limit in a message.
+    pub(super) fn limit_note(&self) -> &'static str {
+        match self.has_negative_limit_as_zero() {
+            true => " (RabbitMQ 3 treats a negative limit as 0)",
+            false => "",
         }
     }
 

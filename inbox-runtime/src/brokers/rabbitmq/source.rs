@@ -14,7 +14,7 @@ use lapin::types::FieldTable;
 
 use super::amqp::{reason, short};
 use super::assignment;
-use super::broker::RabbitMq;
+use super::broker::{Connected, RabbitMq};
 use super::declaration::{Declaration, QueueKind, UNLIMITED};
 use super::queue::{NEW_QUEUE, Queue, counts};
 use super::renewal::Renewal;
@@ -79,7 +79,8 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Delivery limits
 ///
 /// A quorum queue counts every redelivery in `x-delivery-count`, regardless of its cause, and drops a message that
-/// exceeds the delivery limit. Since RabbitMQ 4.0, the default limit is 20.
+/// exceeds the delivery limit. Since RabbitMQ 4.0, the default limit is 20, and a negative one means no limit.
+/// RabbitMQ 3 treats a negative limit as 0, and so do the source's checks on that version.
 ///
 /// To prevent that loss, the source replaces a message that has reached half of the [limit](Self::delivery_limit): it
 /// publishes a copy to the end of the queue, and then acks the original. This requires *write* permission on
@@ -247,10 +248,10 @@ impl RabbitMqSource {
             .is_some_and(|declaration| declaration.kind() == QueueKind::Quorum)
     }
 
-    async fn read_settings(&self, connection: &lapin::Connection) -> Result<Queue, SourceError> {
+    async fn read_settings(&self, server: &Connected) -> Result<Queue, SourceError> {
         let declared = self.declaration.clone();
         let expected = declared.unwrap_or(Declaration::new(QueueKind::Quorum));
-        Queue::inspect(connection, &self.queue, &expected).await
+        Queue::inspect(server, &self.queue, &expected).await
     }
 
     /// Returns the number of redeliveries after which the queue may drop a message.
@@ -286,9 +287,10 @@ impl RabbitMqSource {
         let (limit, remedy) = lowest_limit(declared.or(found), dropping.and(self.delivery_limit))?;
         (limit < UNLIMITED.min(limits.max_attempts.into())).then(|| {
             format!(
-                "the RabbitMQ queue `{}` discards a message after {limit} redeliveries (`x-delivery-limit`), but a \
-                 handler may try it {} times (`max_attempts`): raise the limit to {} or more {remedy}",
+                "the RabbitMQ queue `{}` discards a message after {limit} redeliveries{}, but a handler's \
+                 `max_attempts` is {}: raise `x-delivery-limit` to {} or more {remedy}",
                 self.queue,
+                dropping.map_or("", Queue::limit_note),
                 limits.max_attempts,
                 limits.max_attempts.max(SAFE_DELIVERY_LIMIT)
             )
@@ -308,18 +310,20 @@ impl RabbitMqSource {
             } else {
                 "is assumed to be"
             };
-            let setting = format!("the delivery limit of `{}` {is} {limit}", self.queue);
+            let (name, note) = (&self.queue, queue.limit_note());
+            let setting = format!("the delivery limit of `{name}` {is} {limit}{note}");
             low_limit_warning(&setting, remedy)
         })
     }
 
     async fn subscribe(
         &self,
-        connection: lapin::Connection,
+        server: Connected,
         prefetch: NonZeroUsize,
     ) -> Result<Assignment, SourceError> {
         // Checked again, because a caller need not have called `inspect`.
-        let queue = self.read_settings(&connection).await?;
+        let queue = self.read_settings(&server).await?;
+        let connection = server.connection;
         if let Some(problem) = queue.problem() {
             return Err(SourceError::new(problem));
         }
@@ -467,15 +471,15 @@ impl Source for RabbitMqSource {
         if let Some(problem) = self.limit_problem(None, limits) {
             return Ok(broker_info.problems([problem]));
         }
-        let connection = self.broker.connect().await?;
-        let queue = self.read_settings(&connection).await?;
+        let server = self.broker.connect().await?;
+        let queue = self.read_settings(&server).await?;
         // Matching the declaration to a queue that cannot be used would not help.
         if let Some(declaration) = &self.declaration
             && queue.problem().is_none()
         {
             let rejection = queue.rejection.as_ref();
             broker_info.problems = declaration
-                .conflicts(&connection, &self.queue, rejection)
+                .conflicts(&server.connection, &self.queue, rejection)
                 .await?;
         }
         broker_info.capabilities.redelivers_in_order = self.redelivers_in_order(&queue, limits);
@@ -493,7 +497,7 @@ impl Source for RabbitMqSource {
             SourceError::new(format!("cannot count the messages in `{queue}` ({why})"))
         };
         let connecting = async {
-            let connection = self.broker.connect().await?;
+            let connection = self.broker.connect().await?.connection;
             let channel = connection.create_channel().await.map_err(failed)?;
             Ok((connection, channel))
         };
@@ -511,8 +515,8 @@ impl Source for RabbitMqSource {
     }
 
     async fn open(&self, prefetch: NonZeroUsize) -> Result<Assignment, SourceError> {
-        let connection = self.broker.connect().await?;
-        let subscribing = self.subscribe(connection, prefetch);
+        let server = self.broker.connect().await?;
+        let subscribing = self.subscribe(server, prefetch);
         tokio::time::timeout(SET_UP_TIMEOUT, subscribing)
             .await
             .map_err(|_| {
@@ -640,7 +644,7 @@ mod tests {
                 for word in [
                     "`orders`",
                     "`x-delivery-limit`",
-                    "5 times",
+                    "`max_attempts` is 5",
                     "100 or more",
                     says.unwrap(),
                 ] {

@@ -3,10 +3,13 @@
 //! lapin 4.13 ends the connection if a routing key, property or header name is not UTF-8, or if the headers are too
 //! deeply nested. That repeats with every redelivery, so one message would stop the queue. All other bytes pass
 //! unchanged.
+//!
+//! This is also the only place that sees the server's version, which lapin 4.13 does not expose.
 
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -15,6 +18,8 @@ use async_rs::util::RuntimeParts;
 use async_rs::{Runtime, Tokio};
 use futures_io::{AsyncRead, AsyncWrite};
 use futures_util::stream::Stream;
+use lapin::protocol::connection::AMQPMethod;
+use lapin::protocol::{AMQPClass, parse_class};
 
 /// Arrays and tables nested deeper than this reach the client as raw bytes. This is the limit of lapin 4.13.
 const MAX_DEPTH: usize = 64;
@@ -68,7 +73,36 @@ impl Reactor for GuardedReactor {
         address: SocketAddr,
     ) -> impl Future<Output = io::Result<Self::TcpStream>> + Send + 'static {
         let connecting = self.0.tcp_connect_addr(address);
-        async move { Ok(Guarded::new(Box::new(connecting.await?) as Box<dyn Socket>)) }
+        async move {
+            Ok(Guarded::new(
+                Box::new(connecting.await?) as Box<dyn Socket>,
+                ServerVersion::default(),
+            ))
+        }
+    }
+}
+
+/// The major version of one connection's server. The nodes of a cluster can differ during an upgrade.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ServerVersion(Arc<OnceLock<Option<u32>>>);
+
+impl ServerVersion {
+    /// Returns `None` before the handshake, or if the server has not stated its version.
+    pub(super) fn major(&self) -> Option<u32> {
+        *self.0.get()?
+    }
+
+    /// Reads only the connection's first method, which is `connection.start`.
+    fn read(&self, method: &[u8]) {
+        self.0.get_or_init(|| {
+            let Ok((_, AMQPClass::Connection(AMQPMethod::Start(start)))) = parse_class(method)
+            else {
+                return None;
+            };
+            let version = start.server_properties.inner().get("version")?;
+            let version = version.as_long_string()?.to_string();
+            version.split('.').next()?.parse().ok()
+        });
     }
 }
 
@@ -80,10 +114,13 @@ pub(super) struct Guarded<S> {
 }
 
 impl<S> Guarded<S> {
-    pub(super) fn new(stream: S) -> Self {
+    pub(super) fn new(stream: S, version: ServerVersion) -> Self {
         Self {
             stream,
-            frames: Frames::default(),
+            frames: Frames {
+                version,
+                ..Frames::default()
+            },
             chunk: vec![0; 16 * 1024].into(),
         }
     }
@@ -137,6 +174,7 @@ struct Frames {
     ready: usize,
     /// How many more bytes of the current frame pass unchanged.
     passing: usize,
+    version: ServerVersion,
 }
 
 impl Frames {
@@ -183,7 +221,10 @@ impl Frames {
             // A malformed frame is left to the client.
             let mut rest = Cursor(&mut self.bytes[start..end]);
             let _ = match kind {
-                METHOD_FRAME => sanitize_delivery(&mut rest),
+                METHOD_FRAME => {
+                    self.version.read(rest.0);
+                    sanitize_delivery(&mut rest)
+                }
                 _ => sanitize_properties(&mut rest),
             };
             self.ready += frame;

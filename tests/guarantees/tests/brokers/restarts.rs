@@ -14,7 +14,7 @@ use lapin::types::AMQPValue;
 use serde_json::json;
 use sqlx::Sqlite;
 
-use super::support::{Runs, billing, recorded};
+use super::support::{Runs, billing, recorded, until_billed};
 
 const IDS: [&str; 8] = ["m-1", "m-2", "m-3", "m-4", "m-5", "m-6", "m-7", "m-8"];
 const RESTARTS: usize = 5;
@@ -136,6 +136,41 @@ async fn rabbitmq_warns_of_a_limit_below_100_at_which_a_quorum_queue_dead_letter
         quorum(&[limit(7)]).await,
     ] {
         assert_eq!(warnings(source).await, [""; 0]);
+    }
+}
+
+/// `tests/run` has RabbitMQ 3, and `tests/run --matrix newest` has RabbitMQ 4.
+#[tokio::test]
+async fn a_negative_delivery_limit_counts_as_zero_only_on_rabbitmq_3() {
+    let overview = rabbitmq::management("GET", "/api/overview", "").await;
+    let url = environment("AMQP_URL");
+    let limit = || ("x-delivery-limit", AMQPValue::LongInt(-1));
+    let exchange = AMQPValue::LongString("amq.fanout".into());
+    let dead_lettering = [limit(), ("x-dead-letter-exchange", exchange)];
+    let dead_lettering = rabbitmq::TestQueue::on(&url, QueueKind::Quorum, &dead_lettering).await;
+    let dropping = rabbitmq::TestQueue::on(&url, QueueKind::Quorum, &[limit()]).await;
+    // Saying that no policy sets a limit does not hide the queue's own.
+    let unlimited = |queue: &rabbitmq::TestQueue| queue.source().delivery_limit(u32::MAX);
+    let warnings = warnings(unlimited(&dead_lettering)).await;
+    let sandbox = Sqlite::fresh(3).await;
+
+    if overview.contains(r#""rabbitmq_version":"3."#) {
+        assert_warns(&warnings, &["is 0", "negative", "once it is empty"]);
+        for source in [dropping.source(), unlimited(&dropping)] {
+            let refused = billing(&sandbox, source).build().await.unwrap_err();
+            for word in ["after 0 redeliveries", "negative", "once it is empty"] {
+                assert!(refused.to_string().contains(word), "{word}: {refused}");
+            }
+        }
+    } else {
+        assert_eq!(warnings, [""; 0]);
+        dropping.publish(order("m-1")).await;
+        let mut lost = dropping.source().open(NonZeroUsize::MIN).await.unwrap();
+        lost.deliveries.next().await.unwrap().unwrap();
+        drop(lost);
+        let running = billing(&sandbox, dropping.source()).start().await;
+        until_billed(&sandbox, "m-1").await;
+        running.stop().await;
     }
 }
 
