@@ -47,7 +47,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Only the producer can resend lost entries, which is safe if it reuses their message ids. Acks can be lost in the
 /// same ways. That is harmless, because the entries are redelivered and recognized as duplicates.
 ///
-/// An `allkeys-*` eviction policy can evict a whole stream. `build()` logs a warning if the server uses one.
+/// An `allkeys-*` eviction policy can evict a whole stream. `build()` logs a warning if a source's server uses one, or
+/// has `appendonly no`, which is Redis's default.
 #[derive(Debug, Clone)]
 pub struct Redis {
     pub(super) locator: Locator,

@@ -1,4 +1,4 @@
-//! Checks the server's version and eviction policy. Uses `INFO`, because managed servers forbid `CONFIG`.
+//! Checks the server's version, eviction policy and persistence. Uses `INFO`, because managed servers forbid `CONFIG`.
 
 use inbox_core::adapter::BrokerInfo;
 
@@ -18,12 +18,15 @@ impl ServerInfo {
                 "maxmemory_policy",
                 "that `maxmemory-policy` is `noeviction`",
             ),
+            ("aof_enabled", "that `appendonly` is `yes`"),
         ] {
             if self.get(field).is_none() {
                 info = info.not_checked(requirement, "`INFO` is denied or does not report it");
             }
         }
-        info.problems(self.problem()).warnings(self.warning())
+        info.problems(self.problem())
+            .warnings(self.eviction_warning())
+            .warnings(self.persistence_warning())
     }
 
     /// Before Redis 7, a group does not count the entries that it has read, and `XCLAIM` keeps trimmed ones pending.
@@ -33,7 +36,7 @@ impl ServerInfo {
         (major < 7).then(|| format!("Redis {version} is too old; use Redis 7 or newer, or Valkey"))
     }
 
-    fn warning(&self) -> Option<String> {
+    fn eviction_warning(&self) -> Option<String> {
         let policy = self.get("maxmemory_policy")?;
         // The `volatile-*` policies only evict keys that have an expiry.
         (policy.starts_with("allkeys") && self.get("maxmemory") != Some("0")).then(|| {
@@ -41,6 +44,15 @@ impl ServerInfo {
                 "`maxmemory-policy` is `{policy}`, so Redis can evict the stream with its unprocessed entries; set it \
                  to `noeviction`"
             )
+        })
+    }
+
+    /// This is Redis's default. It is no refusal, because some managed services are durable in another way.
+    fn persistence_warning(&self) -> Option<String> {
+        (self.get("aof_enabled")? == "0").then(|| {
+            "`appendonly` is `no`, so a crash of Redis loses the unprocessed entries that were added since its last \
+             snapshot; set it to `yes`, unless your provider makes writes durable in another way"
+                .to_owned()
         })
     }
 }
@@ -61,7 +73,7 @@ mod tests {
             let info = ServerInfo(format!(
                 "redis_version:{version}\r\nmaxmemory_policy:{policy}\r\nmaxmemory:{limit}\r\n"
             ));
-            let findings = (info.problem().is_some(), info.warning().is_some());
+            let findings = (info.problem().is_some(), info.eviction_warning().is_some());
             assert_eq!(findings, found, "{}", info.0);
         }
     }

@@ -76,7 +76,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// # Permissions
 ///
 /// The Redis user needs `~STREAM +@stream +eval`. Add `+select` for a database other than 0, and `+info` so that the
-/// source can check the server's version and eviction policy.
+/// source can check the server's version, eviction policy and persistence.
 #[derive(Debug, Clone)]
 pub struct RedisSource {
     broker: Redis,

@@ -390,12 +390,13 @@ mod slow {
     }
 
     #[tokio::test]
-    async fn build_warns_of_eviction_once_on_a_server_that_forbids_config() {
+    async fn build_warns_once_of_eviction_and_of_no_append_only_file_on_a_server_that_forbids_config()
+     {
         let (log, _guard) = EventLog::of_thread();
         let (server, sandbox) = (OwnServer::start("redis"), Sqlite::fresh(3).await);
         let stream = TestStream::on(server.url("REDIS_URL")).await;
         stream
-            .run("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru")
+            .run("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru appendonly no")
             .await;
         stream
             .run("ACL SETUSER shop on >secret ~$key +@stream +eval +info")
@@ -404,13 +405,14 @@ mod slow {
         let inbox = billing(&sandbox, broker.stream(&stream.key, GROUP))
             .build()
             .await;
-        let warnings = || log.text().matches("`allkeys-lru`").count();
-        assert_eq!(warnings(), 1);
+        let warnings =
+            || ["`allkeys-lru`", "`appendonly` is `no`"].map(|it| log.text().matches(it).count());
+        assert_eq!(warnings(), [1, 1]);
         let running = Running::start(inbox.unwrap());
         stream.publish(&["m-1"]).await;
         until_billed(&sandbox, "m-1").await;
         running.stop().await;
-        assert_eq!(warnings(), 1);
+        assert_eq!(warnings(), [1, 1]);
     }
 
     #[tokio::test]
