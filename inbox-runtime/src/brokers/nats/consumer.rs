@@ -7,7 +7,7 @@ use inbox_core::adapter::Capabilities;
 use serde_json::Value;
 
 use super::declaration::{ACK_WAIT, ConsumerDeclaration};
-use super::filters::{filters, have_same_filters};
+use super::filters::filters;
 
 #[derive(Debug, Clone)]
 pub(super) struct ConsumerInfo {
@@ -211,7 +211,7 @@ impl ConsumerInfo {
             ));
         }
         if let Some(declared) = declared.map(|declared| declared.config(name))
-            && !have_same_filters(&declared, consumer, &self.stream)
+            && filters(&declared) != filters(consumer)
         {
             wrong(format!(
                 "already exists and receives the subjects {:?} instead of the declared {:?}; editing its filter skips \

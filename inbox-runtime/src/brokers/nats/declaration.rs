@@ -64,8 +64,8 @@ impl ConsumerDeclaration {
     ///
     /// Multiple filters must not overlap, and require NATS 2.10 or later.
     ///
-    /// An existing consumer must have the same filters, in any order. Filters that cover the whole stream, such as `>`,
-    /// count as none. To add, change or remove one, see [Changing a filter](crate::guide::sources#changing-a-filter).
+    /// An existing consumer must have the same filters, in any order. Only `>` counts as none, because the stream can
+    /// gain subjects. To add, change or remove one, see [Changing a filter](crate::guide::sources#changing-a-filter).
     ///
     /// # Examples
     ///

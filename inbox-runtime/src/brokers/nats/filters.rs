@@ -18,13 +18,9 @@ pub(super) fn filters(consumer: &Value) -> BTreeSet<&str> {
     filters
 }
 
-/// Returns `true` if two consumers of `stream` have the same filters, or both receive all of its messages.
-pub(super) fn have_same_filters(one: &Value, other: &Value, stream: &Value) -> bool {
-    let (one, other) = (filters(one), filters(other));
-    one == other || (cover_stream(&one, stream) && cover_stream(&other, stream))
-}
-
 /// Returns `true` if `filters` match every subject of the stream with this configuration.
+///
+/// Such filters still differ from none, because the stream can gain a subject.
 pub(super) fn cover_stream(filters: &BTreeSet<&str>, stream: &Value) -> bool {
     let mut subjects = Vec::from_iter(strings(&stream["subjects"]));
     // The stream may be unreadable or a mirror, and sources and transforms store subjects that it does not list.
@@ -106,28 +102,37 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_compared_as_sets_in_either_field() {
-        let one = |filter| json!({ "filter_subject": filter });
-        let many = |filters: &[&str]| json!({ "filter_subjects": filters });
-        let (none, stream) = (json!({}), json!({ "subjects": ["a.>", "b"] }));
+    fn filters_are_a_set_in_either_field_and_none_is_all() {
+        for (consumer, expected) in [
+            (json!({ "filter_subject": "a.x" }), &["a.x"][..]),
+            (json!({ "filter_subjects": ["b", "a.x"] }), &["a.x", "b"]),
+            (json!({ "filter_subject": "" }), &[">"]),
+            (json!({}), &[">"]),
+        ] {
+            assert_eq!(Vec::from_iter(filters(&consumer)), expected, "{consumer}");
+        }
+    }
+
+    #[test]
+    fn filters_cover_a_stream_only_if_all_of_its_subjects_are_known() {
+        let stream = json!({ "subjects": ["a.>", "b"] });
         let sourced = json!({ "subjects": ["a.>"], "sources": [{ "name": "B" }] });
         let transformed = json!({ "subjects": ["a.>"], "subject_transform": { "dest": "b.>" } });
-        for (declared, found, stream, is_same) in [
-            (one("a.x"), many(&["a.x"]), &stream, true),
-            (many(&["a.x", "b"]), many(&["b", "a.x"]), &stream, true),
-            (many(&["a.x", "b"]), one("a.x"), &stream, false),
-            (none.clone(), one(""), &stream, true),
-            (none.clone(), many(&["a.>", "b"]), &stream, true),
-            (none.clone(), many(&["a.*", "b"]), &stream, false),
-            (none.clone(), one("a.>"), &stream, false),
-            (none.clone(), one("a.>"), &sourced, false),
-            (none.clone(), one("a.>"), &transformed, false),
-            (none.clone(), one("a.>"), &Value::Null, false),
-            (none.clone(), one(">"), &Value::Null, true),
+        for (filters, stream, expected) in [
+            (&["a.>", "b"][..], &stream, true),
+            (&["a.*", "b"], &stream, false),
+            (&["a.>"], &stream, false),
+            (&["a.>"], &sourced, false),
+            (&["a.>"], &transformed, false),
+            (&["a.>"], &Value::Null, false),
+            (&[">"], &Value::Null, true),
         ] {
-            let results = [(&declared, &found), (&found, &declared)]
-                .map(|(one, other)| have_same_filters(one, other, stream));
-            assert_eq!(results, [is_same; 2], "{declared}, {found}, {stream}");
+            let filters = BTreeSet::from_iter(filters.iter().copied());
+            assert_eq!(
+                cover_stream(&filters, stream),
+                expected,
+                "{filters:?}, {stream}"
+            );
         }
     }
 }

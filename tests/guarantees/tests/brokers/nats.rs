@@ -720,7 +720,7 @@ async fn any_max_deliver_is_rejected_until_it_is_edited_as_the_error_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_declaration_without_a_filter_accepts_only_a_consumer_of_the_whole_stream() {
+async fn a_consumer_must_have_the_declared_filter_even_if_that_covers_the_stream() {
     let sandbox = Postgres::fresh(6).await;
     let stream = TestStream::without_consumer(&environment("NATS_URL"), json!({})).await;
     let whole = format!("{}.>", stream.name);
@@ -735,7 +735,8 @@ async fn a_declaration_without_a_filter_accepts_only_a_consumer_of_the_whole_str
                 filter => ConsumerDeclaration::new().filter(filter),
             };
             let problem = problem(&sandbox, stream.source().declare(declaration)).await;
-            let differs = (existing == stream.subject()) != (declared == stream.subject());
+            let is_none = |filter| ["", ">"].contains(&filter);
+            let differs = existing != declared && !(is_none(existing) && is_none(declared));
             assert_eq!(problem.is_some(), differs, "{existing:?}, {declared:?}");
             assert!(problem.is_none_or(|it| it.contains("skips the earlier messages")));
         }
