@@ -222,8 +222,11 @@ fn source_checks<Db: InboxDatabase>(
         .iter()
         .map(|spec| spec.max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS))
         .max();
+    let prefetch = source
+        .prefetch
+        .unwrap_or_else(|| config.prefetch(handlers.iter().copied()));
     let mut limits = ConsumerLimits::new(
-        NonZeroUsize::new(config.prefetch(handlers.iter().copied())).unwrap_or(NonZeroUsize::MIN),
+        NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN),
         max_timeout.unwrap_or_default(),
         // Until it is stored, a message must survive some crashes too.
         max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS),

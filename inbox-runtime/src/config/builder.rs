@@ -501,13 +501,17 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
 
     /// Sets the maximum number of unacknowledged deliveries for each source.
     ///
+    /// **It also limits how many stored or parked messages of each consumer this process leases,** and so how many of
+    /// them run at a time. To limit only one source's deliveries, use
+    /// [`SourceConfig::prefetch`](crate::SourceConfig::prefetch), which overrides this for that source.
+    ///
     /// Defaults to 32 for each [worker](Self::concurrency), which gives 128, or 32 on SQLite. If a handler's batch size
     /// or `messages_per_transaction` is above 16, each worker gets two full transactions instead. The default is capped
     /// at 4,096 or two full transactions, whichever is more. It is then raised to twice the
     /// [calls in flight](Self::calls_in_flight) of any inline consumer of the source.
     ///
-    /// The prefetch must be at least as large as every handler's batch size. Kafka, NATS, Redis and SQS sources also stop
-    /// at 64 MiB of unacknowledged messages.
+    /// The prefetch that applies to a handler must be at least as large as its batch size. Kafka, NATS, Redis and SQS
+    /// sources also stop at 64 MiB of unacknowledged messages.
     ///
     /// # Examples
     ///

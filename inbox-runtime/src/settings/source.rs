@@ -44,6 +44,8 @@ pub struct SourceConfig {
     pub(crate) scope: Option<Option<String>>,
     /// Overrides the builder's place. `Some(None)` means that the source has no tenants.
     pub(crate) tenant: Option<Option<Place>>,
+    /// Overrides the builder's.
+    pub(crate) prefetch: Option<usize>,
     pub(crate) redelivery_window: Option<Duration>,
     pub(crate) wants_whole_history: bool,
     pub(crate) ignores_unknown_types: bool,
@@ -87,6 +89,7 @@ impl SourceConfig {
             id: None,
             scope: None,
             tenant: None,
+            prefetch: None,
             redelivery_window: None,
             wants_whole_history: false,
             ignores_unknown_types: false,
@@ -275,6 +278,26 @@ impl SourceConfig {
     /// ```
     pub fn without_id_scope(mut self) -> Self {
         self.scope = Some(None);
+        self
+    }
+
+    /// Sets the maximum number of this source's unacknowledged deliveries. Defaults to
+    /// [the builder's](crate::InboxBuilder::prefetch).
+    ///
+    /// Unlike the builder's, it limits neither other sources nor the messages that wait in the database. A source with
+    /// a prefetch of 1 can therefore [keep the producer's order](crate::guide::stored_mode#ordering) while its stored
+    /// messages run concurrently. It has no effect on a source without a broker.
+    ///
+    /// `build()` fails if it is 0, or smaller than the batch size of one of the source's inline handlers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let queue = inbox_runtime::brokers::memory::MemoryBroker::new().queue("orders");
+    /// let source = inbox_runtime::SourceConfig::new(queue).prefetch(1);
+    /// ```
+    pub const fn prefetch(mut self, deliveries: usize) -> Self {
+        self.prefetch = Some(deliveries);
         self
     }
 

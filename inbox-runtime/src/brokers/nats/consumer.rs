@@ -207,7 +207,7 @@ impl ConsumerInfo {
         {
             wrong(format!(
                 "allows at most {limit} unacked messages (`max_ack_pending`), which is less than the prefetch of \
-                 {prefetch}; raise `max_ack_pending`, or lower `.prefetch(..)`"
+                 {prefetch}; raise `max_ack_pending`, or lower `SourceConfig::prefetch`"
             ));
         }
         if let Some(declared) = declared.map(|declared| declared.config(name))

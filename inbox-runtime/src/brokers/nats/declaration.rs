@@ -119,7 +119,8 @@ impl ConsumerDeclaration {
     /// Sets how many messages may be unacked at a time, across all processes.
     ///
     /// At this limit, the server delivers no new messages. Messages that wait in the server for a delayed retry count
-    /// toward it. It must be at least the prefetch. Defaults to the server's default of 1000.
+    /// toward it. It must be at least [the source's prefetch](crate::SourceConfig::prefetch). Defaults to the server's
+    /// default of 1000.
     ///
     /// # Examples
     ///

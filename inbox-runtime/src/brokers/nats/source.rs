@@ -319,7 +319,7 @@ impl JetStreamSource {
 }
 
 const ORDER_REMEDY: &str =
-    "set the JetStream consumer's `max_ack_pending` to 1, and `.prefetch(1)` in the builder";
+    "set the JetStream consumer's `max_ack_pending` to 1, and call `SourceConfig::prefetch(1)`";
 
 const REDELIVERY_REMEDY: &str = "call `SourceConfig::redelivery_window` with the age of the oldest message that you \
     would ever replay, or set `max_age` on the stream, which deletes older messages even if they are unprocessed";

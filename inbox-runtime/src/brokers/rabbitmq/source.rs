@@ -29,7 +29,7 @@ const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const DELIVERY_LIMIT: u32 = 20;
 
 const ORDER_REMEDY: &str = "declare the queue with the argument `x-single-active-consumer`; a quorum queue also needs \
-    `Declaration::unlimited_deliveries()`, `delivery_limit(u32::MAX)` on the source, and `.prefetch(1)` in the builder";
+    `Declaration::unlimited_deliveries()`, `delivery_limit(u32::MAX)` on the source, and `SourceConfig::prefetch(1)`";
 
 const SET_POLICY: &str = "with a policy, and pass that to `RabbitMqSource::delivery_limit`";
 

@@ -40,8 +40,8 @@ const MAX_RECEIVES: u32 = 5;
 /// use inbox_runtime::brokers::sqs::Sqs;
 ///
 /// # fn example(pool: sqlx::PgPool, client: aws_sdk_sqs::Client, url: &str) {
-/// let orders = Sqs::new(client).queue(url);
-/// let builder = inbox_runtime::Inbox::builder(pool).source("orders", orders).prefetch(40);
+/// let orders = inbox_runtime::SourceConfig::new(Sqs::new(client).queue(url)).prefetch(40);
+/// let builder = inbox_runtime::Inbox::builder(pool).source("orders", orders);
 /// # }
 /// ```
 ///

@@ -1,5 +1,6 @@
 //! Checks the handlers, their options and their state.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use inbox_core::__internal::{ConsumerName, HandlerSpec};
@@ -159,13 +160,7 @@ fn handler_problems<Db: InboxDatabase>(
             "{problem}; a delay that its `retry(..)` omits comes from the builder's policy"
         ));
     }
-    let prefetch = config.prefetch([]);
-    if let Some(batch) = spec.batch.filter(|batch| batch.max > prefetch) {
-        problems.push(format!(
-            "prefetch({prefetch}) cannot fill a batch of {}; raise the prefetch or lower `max`",
-            batch.max
-        ));
-    }
+    problems.extend(batch_problems(config, spec));
     if !Db::ISOLATION_LEVELS.contains(&spec.isolation) {
         problems.push(format!(
             "{} does not support isolation {}; remove `isolation`",
@@ -174,6 +169,29 @@ fn handler_problems<Db: InboxDatabase>(
         ));
     }
     problems
+}
+
+/// A stored handler's batches come from the database, where only the builder's prefetch applies.
+fn batch_problems<Db: InboxDatabase>(config: &Config<Db>, spec: &HandlerSpec) -> Vec<String> {
+    let Some(max) = spec.batch.map(|batch| batch.max) else {
+        return Vec::new();
+    };
+    let sources = config
+        .all_sources()
+        .filter(|(name, source)| source.reaches(name, spec));
+    let prefetches = sources.map(|(name, source)| match source.prefetch {
+        Some(own) if source.broker.is_some() && !spec.is_stored() => {
+            (own, format!(" of the source `{name}`"))
+        }
+        _ => (config.prefetch([]), String::new()),
+    });
+    BTreeSet::from_iter(prefetches)
+        .into_iter()
+        .filter(|(prefetch, _)| *prefetch < max)
+        .map(|(prefetch, owner)| {
+            format!("prefetch({prefetch}){owner} cannot fill a batch of {max}; raise that prefetch or lower `max`")
+        })
+        .collect()
 }
 
 /// The attribute makes the same checks, but it does not see overrides or handwritten specs.

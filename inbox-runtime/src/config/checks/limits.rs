@@ -92,9 +92,11 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
         ("concurrency", config.concurrency),
         ("prefetch", config.prefetch),
     ] {
-        if size == Some(0) {
-            problems.push(format!("{name}(0) must be at least 1"));
-        }
+        problems.extend(zero_problem(name, size));
+    }
+    for (name, source) in config.all_sources() {
+        let problem = zero_problem("prefetch", source.prefetch);
+        problems.extend(problem.map(|problem| format!("source `{name}`: {problem}")));
     }
     let (consumers, concurrency) = (config.consumers(), config.concurrency());
     if let Some(limit) = Db::MAX_CONCURRENCY.filter(|limit| concurrency > *limit) {
@@ -132,6 +134,10 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
             ));
         }
     }
+}
+
+fn zero_problem(name: &str, size: Option<usize>) -> Option<String> {
+    (size == Some(0)).then(|| format!("{name}(0) must be at least 1"))
 }
 
 /// The pool needs a connection for each worker and each background task.

@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use inbox_core::__internal::{Handler, HandlerFuture, HandlerSpec, Hooks, Isolation, Mode};
+use inbox_core::__internal::{
+    BatchLimits, Handler, HandlerFuture, HandlerSpec, Hooks, Isolation, Mode,
+};
 use inbox_core::extract::{Incoming, Requirements};
 use inbox_core::handler::RetryDelays;
 use inbox_core::{Place, Tx};
@@ -224,5 +226,60 @@ fn places_can_come_from_a_configuration() {
         source().id(&places[..]),
     ] {
         assert_eq!(source.id_places(), places);
+    }
+}
+
+#[tokio::test]
+async fn a_batch_must_fit_into_the_prefetch_that_applies_to_its_handler() {
+    let inline = spec().batch(BatchLimits::new(10));
+    let stored = inline.mode(Mode::Stored);
+    for (spec, of_builder, of_eu, of_us, says) in [
+        (inline, 10, Some(10), None, None),
+        (inline, 1, Some(10), Some(10), None),
+        (inline, 9, None, None, Some("prefetch(9) cannot fill")),
+        (inline, 9, Some(10), None, Some("prefetch(9) cannot fill")),
+        (
+            inline,
+            10,
+            Some(9),
+            None,
+            Some("prefetch(9) of the source `eu`"),
+        ),
+        (inline.from(&["us"]), 10, Some(1), None, None),
+        (stored, 10, Some(1), Some(1), None),
+        (
+            stored,
+            9,
+            Some(10),
+            Some(10),
+            Some("prefetch(9) cannot fill"),
+        ),
+        (
+            stored,
+            10,
+            Some(0),
+            None,
+            Some("source `eu`: prefetch(0) must"),
+        ),
+    ] {
+        let specs = [spec, HandlerSpec::new("audit", "app::other")];
+        let mut builder = builder(&[], &specs).prefetch(of_builder);
+        for (name, prefetch) in [("eu", of_eu), ("us", of_us)] {
+            let source = queue().id_scope(name);
+            builder = builder.source(
+                name,
+                prefetch.into_iter().fold(source, SourceConfig::prefetch),
+            );
+        }
+        let problems = super::problems(&builder.config);
+        assert_eq!(
+            problems.len(),
+            usize::from(says.is_some()),
+            "{says:?}: {problems:?}"
+        );
+        assert!(
+            says.is_none_or(|it| problems[0].contains(it)),
+            "{says:?}: {problems:?}"
+        );
     }
 }
