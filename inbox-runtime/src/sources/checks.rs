@@ -115,7 +115,7 @@ impl SourceChecks {
         };
         Err(SourceError::new(format!(
             "it stays closed, because it would start at a message that is older than {limit}, and could process it \
-             twice: {missing}{option}"
+             twice (see \"Moving a source back\" in the guide): {missing}{option}"
         )))
     }
 

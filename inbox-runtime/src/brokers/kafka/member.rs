@@ -135,7 +135,8 @@ impl Member {
                  `group.max.session.timeout.ms`"
             }
             Code::AutoOffsetReset => {
-                "the group has no valid offset, and `auto.offset.reset` is `error`: set the group's offsets"
+                "the group has no valid offset, and `auto.offset.reset` is `error`: set the group's offsets (see \
+                 \"Moving a source back\" in the guide)"
             }
             Code::Authentication | Code::SaslAuthenticationFailed => {
                 "check the token, or the user and password"

@@ -109,9 +109,7 @@ impl ConsumerInfo {
     /// Describes when the server would forget the consumer's acks, if ever.
     pub(super) fn loses_position(&self) -> Option<String> {
         if let Some(idle) = duration(&self.consumer["inactive_threshold"]) {
-            return Some(format!(
-                "when it is idle for {idle:?} (`inactive_threshold`, set on the consumer or in the stream's limits)"
-            ));
+            return Some(format!("when idle for {idle:?} (`inactive_threshold`)"));
         }
         (self.consumer["mem_storage"] == true && self.stream["storage"] != "memory")
             .then(|| "when all its servers restart (`mem_storage`)".to_owned())
@@ -128,18 +126,19 @@ impl ConsumerInfo {
         }
     }
 
-    /// Begins the advice to change a setting that cannot be edited.
-    pub(super) fn recreate(&self) -> &'static str {
+    /// Returns the advice to get a `change` that cannot be made by an edit.
+    pub(super) fn recreate(&self, change: &str) -> String {
         // By default, a new consumer reads the whole stream, including messages that have no claim.
-        match self.stream["retention"].as_str() {
+        let how = match self.stream["retention"].as_str() {
             Some("limits" | "workqueue") => {
-                "recreate it, starting at its first unprocessed message,"
+                format!("recreate it {change}, at its first unprocessed message")
             }
             // An Interest stream deletes the messages that only a deleted consumer was waiting for.
-            _ => {
-                "before you delete it, create a replacement that starts at its first unprocessed message,"
-            }
-        }
+            _ => format!("add a replacement {change} before you delete it"),
+        };
+        format!(
+            "let its current reader finish, then {how} (see \"Recreating a consumer\" in the guide)"
+        )
     }
 
     /// Describes the settings that would lose messages or prevent their delivery.
@@ -152,41 +151,39 @@ impl ConsumerInfo {
         let consumer = &self.consumer;
         let mut problems = Vec::new();
         let mut wrong = |what: String| problems.push(format!("the consumer `{name}` {what}"));
-        let recreate = self.recreate();
+        let without = self.recreate("without that setting");
         if consumer["deliver_subject"].is_string() {
             wrong(format!(
-                "is a push consumer (`deliver_subject`); {recreate} as a pull consumer"
+                "is a push consumer (`deliver_subject`); {}",
+                self.recreate("as a pull consumer")
             ));
         }
         if !consumer["durable_name"].is_string() {
             wrong(format!(
-                "is not durable, so the server forgets its acks when it is idle for a while; {recreate} with a \
-                 `durable_name`"
+                "is not durable, so the server forgets its acks when it is idle for a while; {}",
+                self.recreate("with a `durable_name`")
             ));
         } else if let Some(when) = self.loses_position()
             && let Some(setting) = self.skip_setting()
         {
             wrong(format!(
-                "loses its position {when}; {recreate} without that setting, because {setting} and waiting messages \
-                 would be lost"
+                "can skip messages, because {setting} and it loses its position {when}; {without}"
             ));
         }
         if consumer["priority_groups"][0].is_string() {
             wrong(format!(
-                "only serves members of its `priority_groups`; {recreate} without that setting"
+                "only serves members of its `priority_groups`; {without}"
             ));
         }
         let ack_policy = consumer["ack_policy"].as_str().unwrap_or_default();
         if ack_policy != "explicit" {
             wrong(format!(
-                "has the `ack_policy` {ack_policy}, so messages that are still in flight would count as acked; \
-                 {recreate} with `explicit`"
+                "has the `ack_policy` {ack_policy}, so messages that are still in flight would count as acked; {}",
+                self.recreate("with `explicit`")
             ));
         }
         if consumer["headers_only"] == true {
-            wrong(format!(
-                "delivers no payloads (`headers_only`); {recreate} without that setting"
-            ));
+            wrong(format!("delivers no payloads (`headers_only`); {without}"));
         }
         if let Some(limit) = positive(&consumer["max_bytes"]) {
             wrong(format!(
@@ -214,11 +211,11 @@ impl ConsumerInfo {
             && filters(&declared) != filters(consumer)
         {
             wrong(format!(
-                "already exists and receives the subjects {:?} instead of the declared {:?}; editing its filter skips \
-                 the earlier messages of new subjects, so follow \"Changing a filter\" in the guide, or declare the \
-                 existing filter",
+                "receives the subjects {:?} instead of the declared {:?}; declare the existing \
+                 filters, or {}",
                 Vec::from_iter(filters(consumer)),
-                Vec::from_iter(filters(&declared))
+                Vec::from_iter(filters(&declared)),
+                self.recreate("with the declared ones")
             ));
         }
         let differences = declared.map(|declared| declared.differences(consumer));

@@ -256,8 +256,8 @@ impl JetStreamSource {
             if declaration.skips_messages() && self.was_opened.load(Ordering::Relaxed) {
                 return Err(SourceError::new(format!(
                     "the {id} no longer exists, and recreating it with the declared `deliver_from` could skip \
-                     messages; remove `deliver_from`, or accept that position by restarting the service, and then \
-                     run `inbox outbox resend` at the producer"
+                     messages; create it at its first unprocessed message (see \"Moving a source back\" in the \
+                     guide), and then remove `deliver_from`"
                 )));
             }
             let declared = json!({
@@ -457,9 +457,8 @@ impl Source for JetStreamSource {
         }
         if let Some(when) = info.loses_position() {
             broker_info.warnings.push(format!(
-                "the consumer `{name}` loses its position {when}, and the whole stream is then redelivered; {} \
-                 without that setting, or keep claims for as long as the stream keeps messages",
-                info.recreate()
+                "the consumer `{name}` loses its position {when}, and the whole stream is then redelivered; {}",
+                info.recreate("without that setting")
             ));
         }
         Ok(broker_info)

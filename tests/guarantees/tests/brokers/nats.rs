@@ -738,7 +738,9 @@ async fn a_consumer_must_have_the_declared_filter_even_if_that_covers_the_stream
             let is_none = |filter| ["", ">"].contains(&filter);
             let differs = existing != declared && !(is_none(existing) && is_none(declared));
             assert_eq!(problem.is_some(), differs, "{existing:?}, {declared:?}");
-            assert!(problem.is_none_or(|it| it.contains("skips the earlier messages")));
+            assert!(problem.is_none_or(
+                |it| it.contains("reader finish, then recreate it") && !it.contains("edit")
+            ));
         }
         assert_eq!(problem(&sandbox, stream.source()).await, None);
         stream.delete_consumer().await;
@@ -798,25 +800,69 @@ async fn a_replaced_consumer_receives_the_messages_that_its_filter_had_skipped()
     }
 }
 
-/// Such a stream deletes the messages that only a deleted consumer was waiting for.
+/// Follows "Recreating a consumer". The old code has left no claims, so the inbox must not get its messages again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_of_an_interest_stream_is_replaced_before_it_is_deleted() {
-    let sandbox = Postgres::fresh(6).await;
-    let (url, interest) = (environment("NATS_URL"), json!({ "retention": "interest" }));
-    let stream = TestStream::on(&url, interest, json!({ "ack_policy": "all" })).await;
-    stream.publish(order("m-1")).await;
-    let problem = problem(&sandbox, stream.source()).await.unwrap();
-    assert!(problem.contains("before you delete it"), "{problem}");
+async fn a_consumer_that_other_code_has_read_is_replaced_without_a_loss_or_a_repeat() {
+    let url = environment("NATS_URL");
+    for retention in ["limits", "interest"] {
+        let sandbox = Postgres::fresh(6).await;
+        let stream = TestStream::on(&url, json!({ "retention": retention }), json!({})).await;
+        // Another team's consumer makes an `interest` stream keep the old code's message too.
+        stream
+            .make_consumer(json!({ "durable_name": "audit" }))
+            .await;
+        stream.publish(order("old")).await;
+        let mut old_code = stream.source().open(NonZeroUsize::MIN).await.unwrap();
+        let token = old_code.deliveries.next().await.unwrap().unwrap().token;
+        old_code.deliveries.stop().await;
+        old_code
+            .settle
+            .settle(vec![(token, Disposition::Ack)])
+            .await;
+        stream.until_all_acked().await;
+        drop(old_code);
+        stream.publish(order("m-1")).await;
 
-    stream
-        .make_consumer(json!({ "durable_name": "replacement" }))
+        let declaration = ConsumerDeclaration::new().filter(stream.subject());
+        let refused = problem(&sandbox, stream.source().declare(declaration.clone()))
+            .await
+            .unwrap();
+        let is_interest = retention == "interest";
+        assert_eq!(
+            refused.contains("before you delete it"),
+            is_interest,
+            "{refused}"
+        );
+        let name = if is_interest { "billing-2" } else { CONSUMER };
+        let delivered = stream.consumer().await["delivered"]["stream_seq"].as_u64();
+        let replacement = stream.make_consumer(json!({
+            "durable_name": name,
+            "filter_subject": stream.subject(),
+            "deliver_policy": "by_start_sequence",
+            "opt_start_seq": delivered.unwrap() + 1,
+        }));
+        if is_interest {
+            replacement.await;
+            stream.delete_consumer().await;
+        } else {
+            stream.delete_consumer().await;
+            replacement.await;
+        }
+
+        let source = Nats::new(&url)
+            .consumer(&stream.name, name)
+            .declare(declaration);
+        let running = of(&sandbox, &Runs::new())
+            .source("orders", source)
+            .start()
+            .await;
+        eventually("it is billed", || async {
+            sandbox.ledger_rows("m-1").await > 0
+        })
         .await;
-    stream.delete_consumer().await;
-    let replacement = Nats::new(&url).consumer(&stream.name, "replacement");
-    let builder = of(&sandbox, &Runs::new()).source("orders", replacement);
-    let running = builder.start().await;
-    sandbox.until_count(1, "ledger").await;
-    running.stop().await;
+        running.stop().await;
+        sandbox.assert_stored_exactly(["m-1".to_owned()]).await;
+    }
 }
 
 /// The server accepts any bytes in headers. Some of them make the client drop its connection on every delivery.
