@@ -141,13 +141,15 @@ impl Member {
             Code::Authentication | Code::SaslAuthenticationFailed => {
                 "check the token, or the user and password"
             }
-            // librdkafka 2.12 would refetch these records forever and block their partition.
+            // librdkafka would refetch these records forever and block their partition.
             Code::NotImplemented => {
                 "librdkafka does not support the records' format or compression: update it, or move the group's offset \
                  past them"
             }
+            // librdkafka also uses these codes for valid records that are too large, as received or decompressed.
             Code::BadCompression | Code::BadMessage => {
-                "records are corrupt: move the group's offset past them, or repair the log"
+                "a response may be larger than `receive.message.max.bytes`, so raise that setting; only if that does \
+                 not help are records corrupt: repair the log, or move the group's offset past them, which loses them"
             }
             Code::MessageSizeTooLarge => {
                 "a record is too large to be fetched: raise `receive.message.max.bytes`"

@@ -360,8 +360,9 @@ impl KafkaSource {
         {
             problems.push(format!(
                 "the Kafka setting `{name}` is `{value}`, which skips records whenever the group's offset is missing \
-                 or has expired: remove it. To start a new group at the end of the topic, run \
-                 `kafka-consumer-groups --reset-offsets --to-latest` before the first start"
+                 or has expired: remove it. To start a new group at the end of the topic, first run \
+                 `kafka-consumer-groups --bootstrap-server HOST:PORT --group GROUP --topic TOPIC --reset-offsets \
+                 --to-latest --execute`"
             ));
         }
         if let Some((name, value)) = self.setting(&["isolation.level"])

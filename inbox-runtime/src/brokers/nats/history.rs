@@ -54,7 +54,7 @@ fn remedy(id: &ConsumerId, config: &Value) -> String {
     let filters = String::from_iter(filters.map(|filter| format!(" --filter '{filter}'")));
     format!(
         "the {id} does not exist; create it with the declared settings and `nats consumer add {stream} {name} --pull \
-         --ack explicit{filters} --deliver START`, where START is a sequence number, an age such as `1h`, `new` or \
-         `all`, and remove any other `deliver_from` from the declaration"
+         --ack explicit{filters} --deliver START --defaults`, where START is a sequence number, an age such as \
+         `1h`, `new` or `all`, and remove any other `deliver_from` from the declaration"
     )
 }

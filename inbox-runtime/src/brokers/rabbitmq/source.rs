@@ -192,9 +192,12 @@ impl RabbitMqSource {
 
     /// Tells the source about a delivery limit that is set by a policy, which it cannot detect.
     ///
-    /// Defaults to 20, like RabbitMQ 4. Pass `u32::MAX` if the queue never drops messages, because it has no limit or a
-    /// policy gives it a dead letter exchange. In the second case, no warning covers the policy's limit, so keep it at
-    /// 100 or more. See [Delivery limits](Self#delivery-limits).
+    /// Defaults to 20, which RabbitMQ 4 applies to a queue without a policy. See
+    /// [Delivery limits](Self#delivery-limits).
+    ///
+    /// `u32::MAX` turns republishing off, so pass it only if the queue never drops messages: it has no limit at all, as
+    /// with [`Declaration::unlimited_deliveries`], or a policy gives it a dead letter exchange. In the second case, no
+    /// warning covers the policy's limit, so keep it at 100 or more.
     ///
     /// # Examples
     ///

@@ -69,7 +69,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// # Trimming
 ///
-/// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM .. MINID`), and pass that age to
+/// Acked entries stay in the stream until you trim it. Trim by age (`XTRIM STREAM MINID TIME`, in
+/// milliseconds since 1970), and pass that age to
 /// [`SourceConfig::redelivery_window`](crate::SourceConfig::redelivery_window). The inbox raises an alert if unread or
 /// pending entries are trimmed. See also [Durability](Redis#durability).
 ///
