@@ -525,6 +525,7 @@ on_each_database_tiered!(
 
             let case = gym.case(gym.newest_letter().await, "reused it").await;
             assert!(case.contains("Have it sent again under its own id"), "{case}");
+            assert!(case.contains("another consumer has applied it"), "{case}");
             gym.send("e-2", "m-2", 1, None).await;
             gym.run(&case).await;
             gym.run("inbox dead-letters replay --all --consumer gym").await;

@@ -186,13 +186,15 @@ fn same_event(facts: &Facts, is_local: bool) -> ReplayCase {
 fn other_event(facts: &Facts) -> ReplayCase {
     let situation =
         "The id is normally unique, but the producer has reused it for this one other event.";
+    // Every consumer of the source gets the new id, including one for which this message was no collision.
+    let resend = format!("Have it {RESEND} or another consumer has applied it.");
     let id = facts.id;
     // Force is offered only if the first message has finished with the id.
     let is_finished = has_first(facts) && facts.traces.waiting.is_none();
     if !is_finished || shares_steps(facts) || !force_runs(facts) {
         return case(
             situation,
-            format!("Have it {RESEND}. Then run:"),
+            format!("{resend} Then run:"),
             [discard(id)],
             "If it is only a retry, sending it again applies the event twice.",
         );
@@ -200,8 +202,7 @@ fn other_event(facts: &Facts) -> ReplayCase {
     let remedy = match facts.traces.may_have_own_step {
         true => "It has made a call under this id, which a new id would repeat. Run:".to_owned(),
         false => format!(
-            "Have it {RESEND}. Then discard this dead letter. If the handler never makes such calls, you can instead \
-             run:"
+            "{resend} Then discard this dead letter. If the handler never makes such calls, you can instead run:"
         ),
     };
     case(situation, remedy, [force(id)], TWICE)

@@ -1,9 +1,11 @@
 //! Follows the guide's recipe for a renamed consumer whose source has a second one, with its own SQL.
 
+use inbox_guarantees::alerts::until_raised;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase as _, bill, eventually, order,
 };
 use inbox_runtime::admin::Filter;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
@@ -21,6 +23,15 @@ async fn before(
 
 #[inbox_handler(consumer = "invoices", on = ["OrderPlaced", "Refunded"])]
 async fn renamed(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    before(order, tx, id).await
+}
+
+#[inbox_handler(consumer = "invoices", on = "OrderPlaced")]
+async fn rolled_back(
     order: OrderPlaced,
     tx: &mut Tx<Postgres>,
     id: MessageId,
@@ -49,6 +60,15 @@ fn reading(sandbox: &Sandbox<Postgres>, queue: &str) -> InboxBuilder<Postgres> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_without_a_consumer_run_under_only_one_name() {
+    follow_the_recipe(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_the_new_name_declines_after_a_rollback_run_under_the_old_name() {
+    follow_the_recipe(true).await;
+}
+
+async fn follow_the_recipe(rolls_back: bool) {
     let (_, recipe) = GUIDE.split_once("was renamed anyway").unwrap();
     let sql = Vec::from_iter(recipe.split("```").filter_map(|it| it.strip_prefix("sql")));
     let [unfinished, of_others, delete] = sql[..] else {
@@ -65,12 +85,23 @@ async fn messages_without_a_consumer_run_under_only_one_name() {
     }
     running.stop().await;
 
-    let running = service().register(renamed::handler()).start().await;
-    let (letters, all) = (
-        sandbox.admin().await.dead_letters(),
-        Filter::new().all_consumers(),
-    );
+    let mut running = service().register(renamed::handler()).start().await;
+    let admin = sandbox.admin().await;
+    if rolls_back {
+        // This keeps the new name's copies waiting until the rollback.
+        admin.pause("invoices").await.unwrap();
+        until_raised(&running.monitor(), AlertKind::Paused).await;
+    }
+    let (letters, all) = (admin.dead_letters(), Filter::new().all_consumers());
     assert_eq!(letters.replay_all(&all, drop).await.unwrap().changed, 20);
+    if rolls_back {
+        sandbox
+            .until_count(20, "inbox_messages WHERE consumer_name = 'invoices'")
+            .await;
+        running.stop().await;
+        admin.resume("invoices").await.unwrap();
+        running = service().register(rolled_back::handler()).start().await;
+    }
     until_zero(of_others).await;
     sandbox.run(delete).await;
     let separate = reading(&sandbox, "empty").register(old_name::handler());
