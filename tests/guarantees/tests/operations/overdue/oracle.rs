@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, RwLock};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{
@@ -21,6 +21,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::support::{INTERVAL, THRESHOLD, shortened, until};
 
 const CONSUMERS: [&str; 3] = ["inline", "stored", "steps"];
+const LEASE: Duration = THRESHOLD.saturating_mul(3);
 
 /// What happens to the messages whose id ends with `-victim`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -231,7 +232,7 @@ on_each_database_tiered!(
                 .unwrap();
             let mut inbox = shortened(Inbox::builder(self.sandbox.lazy_pool(10)))
                 .claim_timeout(INTERVAL)
-                .lease(3 * THRESHOLD)
+                .lease(LEASE)
                 .state(Arc::clone(&self.switch))
                 .register(inline::handler())
                 .register(stored::handler())
@@ -288,6 +289,15 @@ on_each_database_tiered!(
                         WHERE kind = 'process'";
                     self.sandbox.run(silent).await;
                     self.start().await;
+                    // A count excuses a leased row without a recorded failure, and leaves it to its holder's report.
+                    // One count can stay in use for longer than our threshold. Until the killed holder's lease has
+                    // expired, the alert can therefore come with an old count, and go with the next.
+                    let now = "SELECT extract(epoch FROM now())::bigint + 1";
+                    let now = Duration::from_secs(self.sandbox.number(now).await.unsigned_abs());
+                    until(&self.sandbox.admin().await, "a count follows the last lease", |status| {
+                        status.counted_at > UNIX_EPOCH + now + LEASE
+                    })
+                    .await;
                 }
                 Disturbance::Deploy => self.deploy().await,
                 Disturbance::BrokerCrash => self.sandbox.broker.crash(),
