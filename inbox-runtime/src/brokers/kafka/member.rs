@@ -144,7 +144,7 @@ impl Member {
             // librdkafka would refetch these records forever and block their partition.
             Code::NotImplemented => {
                 "librdkafka does not support the records' format or compression: update it, or move the group's offset \
-                 past them"
+                 past them, which loses them"
             }
             // librdkafka also uses these codes for valid records that are too large, as received or decompressed.
             Code::BadCompression | Code::BadMessage => {

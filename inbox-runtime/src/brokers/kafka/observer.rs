@@ -203,7 +203,8 @@ impl Group {
             format!(
                 "the Kafka group `{group}` has no offset for some partitions; stop any other members, and run \
                  `kafka-consumer-groups --bootstrap-server {} --group {group}{topics} --reset-offsets --execute \
-                 START`, where START is `--to-offset N`, `--to-datetime TIME`, `--to-latest` or `--to-earliest`",
+                 START`, where START is `--to-offset N`, `--to-datetime 2026-12-24T02:00:00.000Z`, `--to-latest` or \
+                 `--to-earliest`",
                 brokers(&self.config)
             )
         }))

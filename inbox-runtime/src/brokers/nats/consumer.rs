@@ -129,12 +129,11 @@ impl ConsumerInfo {
     /// Returns the advice to get a `change` that cannot be made by an edit.
     pub(super) fn recreate(&self, change: &str) -> String {
         // By default, a new consumer reads the whole stream, including messages that have no claim.
+        let change = format!("{change}, at its first unprocessed message");
         let how = match self.stream["retention"].as_str() {
-            Some("limits" | "workqueue") => {
-                format!("recreate it {change}, at its first unprocessed message")
-            }
+            Some("limits" | "workqueue") => format!("recreate it {change}"),
             // An Interest stream deletes the messages that only a deleted consumer was waiting for.
-            _ => format!("add a replacement {change} before you delete it"),
+            _ => format!("add a replacement {change}, before you delete it"),
         };
         format!(
             "let its current reader finish, then {how} (see \"Recreating a consumer\" in the guide)"
@@ -211,8 +210,7 @@ impl ConsumerInfo {
             && filters(&declared) != filters(consumer)
         {
             wrong(format!(
-                "receives the subjects {:?} instead of the declared {:?}; declare the existing \
-                 filters, or {}",
+                "receives the subjects {:?} instead of the declared {:?}; declare the existing filters, or {}",
                 Vec::from_iter(filters(consumer)),
                 Vec::from_iter(filters(&declared)),
                 self.recreate("with the declared ones")
@@ -221,8 +219,8 @@ impl ConsumerInfo {
         let differences = declared.map(|declared| declared.differences(consumer));
         for difference in differences.into_iter().flatten() {
             wrong(format!(
-                "already exists with different settings: {difference}; change the declaration, or edit the consumer \
-                 with the NATS CLI"
+                "already exists with different settings: {difference}; change the declaration, or for `ack_wait` and \
+                 `max_ack_pending`, edit the consumer"
             ));
         }
         problems
