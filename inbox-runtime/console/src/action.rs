@@ -407,8 +407,8 @@ async fn resend_confirmation<Db: InboxDatabase>(
     let report = admin.outbox().count_sent(filter).await?;
     let count = report.messages;
     let text = format!(
-        "resend {count} message{} ({filter}), which receivers apply again if they have no inbox, no longer have the \
-         claims, or use a broker's id{}",
+        "resend {count} message{} ({filter}), which receivers apply again if they have no inbox, use a broker's id, \
+         or have no claims for them (see \"Moving a source back\" in the guide){}",
         plural(count),
         omissions(&report),
     );

@@ -256,8 +256,9 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
 
     /// Sends sent messages again with their original ids and creation times, after a broker or a receiver lost them.
     ///
-    /// **A receiver applies the messages again if it has no inbox, no longer has their claims, or uses a broker's id.**
-    /// Follow the [runbook](crate::guide::restoring#resending-messages).
+    /// **A receiver applies the messages again if it has no inbox, has
+    /// [no claims for them](crate::guide::sources#moving-a-source-back), or uses a broker's id.** Follow the
+    /// [runbook](crate::guide::restoring#resending-messages).
     ///
     /// The filter supports `destination`, `tenant`, `since` and `until`. An empty one selects every retained message.
     /// A message that was resent before belongs to every period from its first sending to its last.

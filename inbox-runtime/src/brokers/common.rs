@@ -52,7 +52,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(super) fn deleted_unread(reader: String, count: i64, end: i64) -> Gap {
     let description = format!(
         "messages were deleted before {reader} read them ({count} in the latest gap); let the broker keep messages \
-         longer, and run `inbox outbox resend` at the producer"
+         longer, and have the producer resend them (see \"Resending messages\" in the guide)"
     );
     Gap::new(reader, end, description)
 }

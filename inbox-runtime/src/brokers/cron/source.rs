@@ -174,7 +174,7 @@ impl Source for Cron {
         };
         let description = format!(
             "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
-             start once with a longer `catch_up`",
+             start once with a longer `catch_up` (see \"Moving a source back\" in the guide)",
             self.catch_up
         );
         let mut gap = Gap::new(&self.name, last.as_second(), description);

@@ -44,8 +44,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// with `WAIT` in other clients. A power failure also loses recent entries unless you set
 /// `appendfsync always`. Without `appendonly yes`, a crash loses everything since the last snapshot.
 ///
-/// Only the producer can resend lost entries, which is safe if it reuses their message ids. Acks can be lost in the
-/// same ways. That is harmless, because the entries are redelivered and recognized as duplicates.
+/// Only the producer can resend lost entries, with their original message ids. Resending others too
+/// [moves the source back](crate::guide::sources#moving-a-source-back). Acks can be lost in the same ways. That is
+/// harmless, because the entries are redelivered and recognized as duplicates.
 ///
 /// An `allkeys-*` eviction policy can evict a whole stream. `build()` logs a warning if a source's server uses one, or
 /// has `appendonly no`, which is Redis's default.

@@ -188,7 +188,8 @@ impl Group {
         (count > 0).then(|| {
             let description = format!(
                 "entries were trimmed while they were pending in {self} ({count} at the latest check); trim only \
-                 entries that every group has acked, and run `inbox outbox resend` at the producer"
+                 entries that every group has acked, and have the producer resend them (see \"Resending messages\" in \
+                 the guide)"
             );
             Gap::new(format!("the pending entries of {self}"), removed, description)
         })
