@@ -209,7 +209,7 @@ on_each_database_tiered!(
                 trial.disturb(disturbance).await;
             }
             match fault {
-                Fault::Postpone | Fault::RetryAfter => trial.check_exempt().await,
+                Fault::Postpone | Fault::RetryAfter => trial.check_exempt(fault).await,
                 _ => trial.check_overdue().await,
             }
 
@@ -361,13 +361,18 @@ on_each_database_tiered!(
             }
         }
 
-        async fn check_exempt(&self) {
+        async fn check_exempt(&self, fault: Fault) {
             until(
                 &self.sandbox.admin().await,
                 "old messages raise nothing",
                 |status| {
                     let mut ages = status.consumers.values().map(|it| it.oldest);
-                    ages.all(|age| age > Some(2 * THRESHOLD)) && status.alerts.is_empty()
+                    let is_quiet = match fault {
+                        // These runs are failures, so ten of them raise that alert, whatever the message's age.
+                        Fault::RetryAfter => !status.alerts.has(AlertKind::Overdue),
+                        _ => status.alerts.is_empty(),
+                    };
+                    ages.all(|age| age > Some(2 * THRESHOLD)) && is_quiet
                 },
             )
             .await;
