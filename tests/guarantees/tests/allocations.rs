@@ -64,11 +64,15 @@ struct Prepared {
 struct Acks {
     missing: AtomicUsize,
     all: Notify,
+    counting: Region<'static, System>,
+    /// The number of allocations so far, at each ack. It has room for all of them.
+    counts: Mutex<Vec<usize>>,
 }
 
 impl Prepared {
     fn of(messages: Vec<Envelope>) -> Self {
         let missing = AtomicUsize::new(messages.len());
+        let counts = Mutex::new(Vec::with_capacity(messages.len()));
         let numbered = messages.into_iter().rev().zip(0..);
         Self {
             deliveries: Mutex::new(
@@ -79,6 +83,8 @@ impl Prepared {
             acks: Arc::new(Acks {
                 missing,
                 all: Notify::new(),
+                counting: Region::new(ALLOCATOR),
+                counts,
             }),
         }
     }
@@ -128,6 +134,10 @@ impl Settle for Acks {
     ) -> Vec<Result<(), SettleError>> {
         for (_, verdict) in &verdicts {
             assert_eq!(*verdict, Disposition::Ack);
+            self.counts
+                .lock()
+                .unwrap()
+                .push(allocations(&self.counting));
             if self.missing.fetch_sub(1, Ordering::Relaxed) == 1 {
                 self.all.notify_one();
             }
@@ -136,8 +146,12 @@ impl Settle for Acks {
     }
 }
 
-/// Measures the whole path: source, queue, worker and ack.
-async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
+/// Returns the allocations per message on the whole path: source, queue, worker and ack.
+///
+/// The inbox also has work that depends on timing, such as its first poll, and an update of the gauges every second.
+/// That falls into only a few windows of messages, so this takes the median window.
+async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> f64 {
+    const WINDOW: usize = 16;
     let source = Prepared::of(messages);
     let acks = Arc::clone(&source.acks);
     let inbox = Inbox::builder(pool.clone())
@@ -151,14 +165,16 @@ async fn framework(pool: &PgPool, messages: Vec<Envelope>) -> usize {
         .retention(Retention::forever());
     let inbox = inbox.build().await.unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let counting = Region::new(ALLOCATOR);
     let running = tokio::spawn(inbox.run_until(async {
         let _ = stopped.await;
     }));
     acks.all.notified().await;
     drop(stop);
     running.await.unwrap();
-    allocations(&counting)
+    let counts = Vec::from_iter(acks.counts.lock().unwrap().iter().copied().step_by(WINDOW));
+    let mut windows = Vec::from_iter(counts.windows(2).map(|pair| pair[1] - pair[0]));
+    windows.sort_unstable();
+    windows[windows.len() / 2] as f64 / WINDOW as f64
 }
 
 /// Measures a handwritten loop with the same guarantee: claim, handler, fence and commit on one connection.
@@ -302,8 +318,8 @@ mod slow {
         let pool = &sandbox.pool;
         let by_hand = for_each("by-hand", |messages| by_hand(pool, messages)).await;
         let session = for_each("session", |messages| session(pool, messages)).await;
-        let framework = for_each("framework", |messages| framework(pool, messages)).await;
-        let all = 3 * (16 + 3 * MESSAGES);
+        let framework = framework(pool, messages("framework", MESSAGES)).await;
+        let all = 2 * (16 + 3 * MESSAGES) + MESSAGES;
         assert_eq!(sandbox.ledger_total().await, i64::try_from(all).unwrap());
         let (statements, runtime) = (session - by_hand, framework - session);
         let told = format!(
@@ -311,7 +327,7 @@ mod slow {
              {runtime:.1} more with its runtime"
         );
         println!("{told}");
-        // The runtime allocates a whole number of times per message. The fraction is noise from startup and shutdown.
+        // The runtime allocates a whole number of times per message. The fraction is noise, as acks trail the work.
         assert!(
             statements <= STATEMENTS && runtime.round() <= RUNTIME,
             "{told}"
