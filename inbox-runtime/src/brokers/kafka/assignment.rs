@@ -50,7 +50,7 @@ impl Session {
     /// Waits for a commit during shutdown. If nothing is left to settle, waits until the member has left the group.
     async fn flush(&self, is_committed: impl Fn(&State) -> bool + Sync) {
         let is_over =
-            |state: &State| state.is_closed || state.has_unsettled() && is_committed(state);
+            |state: &State| state.is_gone() || state.has_unsettled() && is_committed(state);
         self.shared
             .wait_for(|state| is_over(state).then_some(()))
             .await;
@@ -96,8 +96,7 @@ impl Settle for Session {
     }
 
     fn is_gone(&self) -> bool {
-        let state = self.shared.lock();
-        state.lost.is_some() || state.is_closed
+        self.shared.lock().is_gone()
     }
 
     fn is_revoked(&self, token: &SettleToken) -> bool {

@@ -57,7 +57,7 @@ impl Committer {
         })
     }
 
-    pub(super) const fn is_busy(&self) -> bool {
+    const fn is_busy(&self) -> bool {
         !self.in_flight.is_empty()
     }
 

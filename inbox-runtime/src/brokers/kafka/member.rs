@@ -1,4 +1,4 @@
-//! A member of the consumer group: subscribing, and deciding which errors end the assignment.
+//! A member of the consumer group: subscribing, leaving, and deciding which errors end the assignment.
 
 use std::cell::Cell;
 use std::num::NonZeroUsize;
@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::adapter::SourceError;
+use rdkafka::TopicPartitionList;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
@@ -19,6 +20,9 @@ use crate::brokers::common::{Skipped, lock};
 use crate::log_limit::log_limited;
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The requests of a rebalance: JoinGroup, the leader's Metadata, and SyncGroup.
+const REBALANCE_REQUESTS: usize = 3;
 
 /// The source's options, as the poller's thread needs them.
 pub(super) struct Options {
@@ -103,6 +107,31 @@ impl Member {
             shared,
             outage_since: Cell::new(None),
         })
+    }
+
+    /// Begins to leave the group, so that the others need not wait for the session to expire. A static member stays.
+    ///
+    /// Dropping the client is not enough: with `cooperative-sticky`, a member without partitions would not leave
+    /// (librdkafka 2.16). This blocks while the broker does not respond, so the inbox limits its own wait.
+    pub(super) fn leave(&self) {
+        let options = &self.options;
+        if options.config.get("group.instance.id").is_some() {
+            return;
+        }
+        self.client.unsubscribe();
+        // During a rebalance, librdkafka postpones that, and forgets it if the client is dropped first. It does not
+        // report a rebalance, but the coordinator responds in order, so each read waits for the request before it. The
+        // last read leaves time to act on a rebalance that has failed.
+        let mut partitions = TopicPartitionList::new();
+        for topic in &options.topics {
+            partitions.add_partition(topic, 0);
+        }
+        for _ in 0..=REBALANCE_REQUESTS {
+            let (partitions, timeout) = (partitions.clone(), options.session_timeout);
+            if self.client.committed_offsets(partitions, timeout).is_err() {
+                return;
+            }
+        }
     }
 
     /// Ends the assignment if librdkafka cannot recover from the error.

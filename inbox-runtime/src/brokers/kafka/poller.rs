@@ -230,20 +230,17 @@ impl Poller {
     }
 
     fn close(self) {
-        let Member { client, shared, .. } = self.member;
+        let member = self.member;
         drop(self.fetcher);
         if let Some(revocation) = self.revocation {
-            unassign(&client, &revocation.partitions);
+            unassign(&member.client, &revocation.partitions);
         }
-        client.context().close(&client);
-        if self.committer.is_busy() {
-            // The commit may hang, and shutdown must not wait for it.
-            shared.close();
-        }
+        member.client.context().close(&member.client);
+        member.leave();
         self.committer.join();
-        // Leaves the group, so that the others need not wait for the session to time out.
-        drop(client);
-        shared.close();
+        // Releases the remaining partitions, and waits until the group has confirmed that the member left.
+        drop(member.client);
+        member.shared.close();
     }
 }
 

@@ -105,6 +105,10 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// [`revoke_timeout`](Self::revoke_timeout) to finish, and then the offset is committed. If the group has already
 /// evicted this member, the offset is not committed, and the source reconnects.
 ///
+/// At a shutdown or a pause, the source commits its offsets and leaves the group, so the other members take over at
+/// their next heartbeat. A member with a `group.instance.id` stays in the group instead, and its partitions wait until
+/// it returns or its `session.timeout.ms` has passed.
+///
 /// The default `partition.assignment.strategy` is `cooperative-sticky`. All members of a group must use the same
 /// strategy.
 ///

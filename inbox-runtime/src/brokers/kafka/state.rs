@@ -215,6 +215,10 @@ impl State {
             .collect()
     }
 
+    pub(super) const fn is_gone(&self) -> bool {
+        self.lost.is_some() || self.is_closed
+    }
+
     pub(super) fn has_unsettled(&self) -> bool {
         !self.unsettled.is_empty()
     }
