@@ -345,8 +345,18 @@ pub trait Deliveries: Send {
 
     /// Stops receiving deliveries. Those already yielded can still be settled.
     ///
-    /// Buffered messages go back to the broker, so that other consumers can receive them immediately. Calling this
-    /// again has no effect.
+    /// The inbox calls this at a shutdown and at a pause, and waits up to five seconds for it. It then settles the
+    /// remaining deliveries, and drops the assignment. Calling this again has no effect.
+    ///
+    /// A graceful stop must never be worse than a kill:
+    ///
+    /// - **Keep the order.** If the broker gives a queue or a partition to one consumer at a time, release it only once
+    ///   no yielded delivery is unsettled. Otherwise, the next consumer would overtake them. Do that here if none is
+    ///   left, or else in the last call of [`Settle::settle`]. On any other queue, return the buffered messages
+    ///   immediately.
+    /// - **Leave nothing to expire.** Give up leases and leave the group explicitly, even if this consumer has no
+    ///   messages, so that the others need not wait for a timeout. The process may exit as soon as the last call
+    ///   returns, so do not leave this to a destructor or a background task.
     async fn stop(&mut self) {}
 }
 

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -34,6 +35,11 @@ struct Shared {
     queue: String,
     unsettled: Mutex<Unsettled>,
     renewal: Renewal,
+    /// Set if the queue may have a single active consumer. Canceling that would let a standby overtake the unsettled
+    /// deliveries, and lapin cancels a consumer when its last clone is dropped.
+    sole_consumer: Option<Consumer>,
+    /// Set when such a queue has stopped, and must be handed over once nothing is unsettled.
+    is_draining: AtomicBool,
     channel: Channel,
     _connection: Connection,
 }
@@ -43,6 +49,7 @@ pub(super) fn new(
     connection: Connection,
     channel: Channel,
     consumer: Consumer,
+    is_sole_consumer: bool,
     counts_deliveries: bool,
     renewal: Renewal,
 ) -> Assignment {
@@ -50,6 +57,8 @@ pub(super) fn new(
         queue,
         unsettled: Mutex::default(),
         renewal,
+        sole_consumer: is_sole_consumer.then(|| consumer.clone()),
+        is_draining: AtomicBool::new(false),
         channel,
         _connection: connection,
     });
@@ -94,6 +103,7 @@ impl Settle for Shared {
                 };
             }
         }
+        self.close_if_drained().await;
         results
     }
 
@@ -141,11 +151,22 @@ impl Shared {
             Err(_) if self.is_gone() => Err(None),
             Err(error) => {
                 // Only closing the channel makes the server requeue the delivery.
-                if let Err(error) = self.channel.close(200, "a settle failed".into()).await {
-                    tracing::debug!(queue = %self.queue, %error, "the channel cannot be closed");
-                }
+                self.close("a settle failed").await;
                 Err(Some(error))
             }
+        }
+    }
+
+    /// Hands the queue over. As after a kill, the server requeues the buffered deliveries before it activates a standby.
+    async fn close_if_drained(&self) {
+        if self.is_draining.load(Ordering::SeqCst) && lock(&self.unsettled).is_empty() {
+            self.close("the consumer has stopped").await;
+        }
+    }
+
+    async fn close(&self, why: &str) {
+        if let Err(error) = self.channel.close(200, why.into()).await {
+            tracing::debug!(queue = %self.queue, %error, "the channel cannot be closed");
         }
     }
 }
@@ -208,12 +229,17 @@ impl Deliveries for RabbitMqDeliveries {
         Err(SourceError::new(why))
     }
 
-    /// Cancels the consumer and requeues the buffered deliveries.
+    /// Cancels the consumer and requeues the buffered deliveries. A single active consumer keeps both until it is done.
     async fn stop(&mut self) {
         if self.end.is_some() {
             return;
         }
         self.end = Some(End::Stopped);
+        if self.shared.sole_consumer.is_some() {
+            self.finish_renewal().await;
+            self.shared.is_draining.store(true, Ordering::SeqCst);
+            return self.shared.close_if_drained().await;
+        }
         let tag = self.consumer.tag();
         let cancelled = self
             .shared

@@ -172,6 +172,11 @@ impl Queue {
         self.arguments.get("x-single-active-consumer") == Some(&true.into())
     }
 
+    /// Also returns `true` if the server did not reveal the settings, because a wrong guess would break the order.
+    pub(super) fn may_have_single_active_consumer(&self) -> bool {
+        self.has_single_active_consumer() || self.refusal.is_some()
+    }
+
     /// Reports a queue that would lose messages on every reconnect.
     pub(super) fn problem(&self) -> Option<String> {
         let name = &self.name;

@@ -65,6 +65,16 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// [`settle_window`](Self::settle_window). A nack always requeues the message, because RabbitMQ would otherwise drop it
 /// if the queue has no dead letter exchange.
 ///
+/// # Stopping
+///
+/// At a shutdown or a pause, the source cancels its subscription, so other consumers immediately get the messages that
+/// have not started.
+///
+/// On a queue with `x-single-active-consumer`, that would let the next consumer overtake the running handlers. The
+/// source therefore stays subscribed until all of its deliveries are settled, and the whole queue waits for the slowest
+/// inline handler. On a quorum queue, such a stop uses up two deliveries of a prefetched message. A queue whose
+/// settings the source [cannot read](Self#queue-checks) is treated in the same way.
+///
 /// # Queue checks
 ///
 /// At startup and each time it is opened, the source checks that the queue is neither a stream nor `auto_delete`. At
@@ -382,6 +392,7 @@ impl RabbitMqSource {
             connection,
             channel,
             consumer,
+            queue.may_have_single_active_consumer(),
             self.counts_deliveries(),
             Renewal::new(&self.broker, &self.queue, self.drops_after(&queue)),
         ))

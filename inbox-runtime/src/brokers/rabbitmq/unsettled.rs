@@ -38,6 +38,10 @@ impl Unsettled {
         self.tags.insert(number, tag);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.tags.is_empty()
+    }
+
     /// Removes the settled deliveries and returns their frames, which must be sent in order and before those of later
     /// calls. Revoked tokens get no frame.
     ///
@@ -285,7 +289,7 @@ mod tests {
                 }
             }
             assert!(
-                unsettled.tags.is_empty() && server.unacked.is_empty(),
+                unsettled.is_empty() && server.unacked.is_empty(),
                 "seed {seed}"
             );
         }
