@@ -111,6 +111,13 @@ impl TestQueue {
             .queue(&self.name)
     }
 
+    /// Returns a source whose user has no configure permission, and can write to the resources that match `write`.
+    pub async fn restricted_source(&self, write: &str) -> RabbitMqSource {
+        let user = unique("user");
+        put_user(&user, "p", write).await;
+        RabbitMq::new(format!("amqp://{user}:p@{}", self.server())).queue(&self.name)
+    }
+
     /// Returns a source that connects through a proxy.
     #[must_use]
     pub fn source_through(&self, proxy: SocketAddr) -> RabbitMqSource {

@@ -5,6 +5,7 @@
 mod credentials;
 mod frozen_nodes;
 mod group_settle;
+mod handover;
 mod history;
 mod kafka;
 mod kit;

@@ -6,12 +6,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use inbox_core::adapter::{Assignment, Delivery, Source as _};
-use inbox_guarantees::rabbitmq::{TestQueue, put_user};
+use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{
     BuilderExt as _, EventLog, TestDatabase, environment, eventually, order, unique,
 };
 use inbox_runtime::adapter::Disposition;
-use inbox_runtime::brokers::rabbitmq::{ExchangeKind, QueueKind, RabbitMq, RabbitMqSource};
+use inbox_runtime::brokers::rabbitmq::{ExchangeKind, QueueKind, RabbitMqSource};
 use inbox_runtime::{Place, SourceConfig};
 use lapin::BasicProperties;
 use lapin::options::{BasicRejectOptions, QueueDeclareOptions};
@@ -48,13 +48,6 @@ async fn made(name: String, auto_delete: bool, arguments: &[(&str, AMQPValue)]) 
         .await
         .unwrap();
     queue
-}
-
-/// Returns a source whose user has no configure permission.
-async fn restricted(queue: &TestQueue, write: &str) -> RabbitMqSource {
-    let user = unique("user");
-    put_user(&user, "p", write).await;
-    RabbitMq::new(format!("amqp://{user}:p@{}", queue.server())).queue(&queue.name)
 }
 
 async fn next(assignment: &mut Assignment) -> Delivery {
@@ -97,7 +90,7 @@ async fn an_existing_queue_that_would_lose_messages_is_rejected_and_left_as_it_i
     for (source, says) in [
         (stream.source(), "is a stream"),
         (stream.source().declare(QueueKind::Quorum), "is a stream"),
-        (restricted(&stream, "").await, "is a stream"),
+        (stream.restricted_source("").await, "is a stream"),
         (fleeting.source(), "`auto_delete`"),
         (limited.source(), "after 1 redeliveries"),
     ] {
@@ -256,7 +249,7 @@ async fn a_message_outlives_any_number_of_connections_and_stays_the_same() {
         )
         .await
         .unwrap();
-    let source = restricted(&queue, "^amq.default$").await;
+    let source = queue.restricted_source("^amq.default$").await;
     for earlier in 0..REDELIVERIES {
         let delivery = next(&mut source.open(NonZeroUsize::MIN).await.unwrap()).await;
         assert_eq!(delivery.redelivered, earlier > 0);
@@ -275,7 +268,7 @@ async fn a_queue_that_cannot_be_checked_gets_one_warning() {
     let (log, _guard) = EventLog::of_thread();
     let queue = TestQueue::new(QueueKind::Quorum).await;
     let sandbox = Sqlite::fresh(3).await;
-    for (source, warnings) in [(queue.source(), 0), (restricted(&queue, "").await, 1)] {
+    for (source, warnings) in [(queue.source(), 0), (queue.restricted_source("").await, 1)] {
         billing(&sandbox, source).build().await.unwrap();
         let log = log.text();
         assert_eq!(log.matches("`configure`").count(), warnings, "{log}");
@@ -286,7 +279,7 @@ async fn a_queue_that_cannot_be_checked_gets_one_warning() {
 async fn a_message_that_cannot_be_copied_is_delivered_with_a_warning() {
     let (log, _guard) = EventLog::of_thread();
     let queue = TestQueue::new(QueueKind::Quorum).await;
-    let source = restricted(&queue, "").await;
+    let source = queue.restricted_source("").await;
     queue.publish(order("m-1")).await;
     nack(&source, 12).await;
     let log = log.text();
