@@ -37,6 +37,7 @@ use crate::broker::{Broker, Queue};
 use crate::calls::Calling as _;
 use crate::citus::handlers::{self, Isolation};
 use crate::database::Engine;
+use crate::deploys;
 use crate::message::{Action, NEEDS_REPLAY, NEIGHBOR, PARCELS, PLACES, Task};
 use crate::pooler::Pooler;
 use crate::rollover;
@@ -62,6 +63,7 @@ pub(crate) enum Role {
     },
     Rollover(rollover::Role),
     Citus(Isolation),
+    Replica(deploys::Service),
 }
 
 /// The configuration of a consumer process.
@@ -693,6 +695,7 @@ async fn work(process: Arc<Process>) -> Result<(), Failure> {
                 match process.config.role {
                     Role::Rollover(role) => roll_over(role, pool, process, stop).await,
                     Role::Citus(isolation) => on_citus(isolation, pool, process, stop).await,
+                    Role::Replica(service) => service.serve(&process.config, pool, stop).await,
                     _ => postgres::run(pool, process, stop).await,
                 }
             }

@@ -12,6 +12,7 @@ mod clusters;
 mod consume;
 mod counts;
 mod database;
+mod deploys;
 mod erasure;
 mod failover;
 mod fleet;
@@ -61,6 +62,7 @@ fn main() -> ExitCode {
         Scenario::Erasure(only) => runtime.block_on(erasure::run(&options, only)),
         Scenario::Failovers(failovers) => runtime.block_on(failover::run(&options, failovers)),
         Scenario::Clusters(chosen) => runtime.block_on(clusters::run(&options, chosen)),
+        Scenario::Deploys(brokers) => runtime.block_on(deploys::run(&options, brokers)),
         Scenario::Rollovers(rollovers) => runtime.block_on(rollover::run(&options, rollovers)),
         Scenario::Citus(messages) => runtime.block_on(citus::kills::run(&options, messages)),
         Scenario::CitusCosts => runtime.block_on(citus::costs::run()),

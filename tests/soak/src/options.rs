@@ -10,7 +10,7 @@ use crate::database::Engine;
 
 const KNOWN: &str = "--seconds N, --kills N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
                      --pooler, --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs, \
-                     --clusters NAME, --erase NAME; tests/soak/run --help";
+                     --clusters NAME, --deploys NAME, --erase NAME; tests/soak/run --help";
 
 /// The data that `--erase` destroys.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -56,6 +56,8 @@ pub(crate) enum Scenario {
     Failovers(u32),
     /// Kills and freezes the leaders of these brokers' clusters.
     Clusters(&'static [Cluster]),
+    /// Replaces the replicas of services on these brokers.
+    Deploys(&'static [Broker]),
     /// Creates and drops this number of partitions.
     Rollovers(usize),
     /// Kills the nodes of a Citus cluster during this number of messages.
@@ -117,6 +119,7 @@ impl Options {
                 }
                 "--primary-durability" => options.standby_durability = false,
                 "--clusters" => options.choose(Scenario::Clusters(Cluster::named(&value()?)?))?,
+                "--deploys" => options.choose(Scenario::Deploys(deployed_on(&value()?)?))?,
                 "--rollovers" => {
                     options.choose(Scenario::Rollovers(within(&name, &value()?, 1, 100_000)?))?
                 }
@@ -147,7 +150,7 @@ impl Options {
         match std::mem::replace(&mut self.scenario, scenario) {
             Scenario::Faults => Ok(()),
             _ => Err(
-                "choose only one of --failovers, --clusters, --erase, --rollovers, --citus and --citus-costs",
+                "choose only one of --failovers, --clusters, --deploys, --erase, --rollovers, --citus and --citus-costs",
             ),
         }
     }
@@ -179,6 +182,18 @@ impl Options {
             command.push_str(" --no-killers");
         }
         command
+    }
+}
+
+fn deployed_on(name: &str) -> Result<&'static [Broker], String> {
+    let all: &'static [Broker] = &Broker::ALL;
+    match all.iter().find(|broker| broker.name() == name) {
+        Some(broker) => Ok(std::slice::from_ref(broker)),
+        None if name == "all" => Ok(all),
+        None => {
+            let known = Broker::ALL.map(Broker::name).join(", ");
+            Err(format!("--deploys {name}: expected {known} or all"))
+        }
     }
 }
 

@@ -213,7 +213,7 @@ async fn place_order(pool: &PgPool, destination: &str, number: i64) -> sqlx::Res
     tx.commit().await
 }
 
-fn compare(orders: &[String], charges: &[String]) -> Verdict {
+pub(crate) fn compare(orders: &[String], charges: &[String]) -> Verdict {
     let mut verdict = Verdict {
         chained: orders.len(),
         processed: charges.len(),

@@ -1,0 +1,418 @@
+//! Replaces the replicas of a service one by one while messages wait, and measures the order and the longest wait.
+//!
+//! Sessions and leases keep their default timeouts, so a stop that leaves one to expire shows as a long wait.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use inbox_guarantees::child::{Consumer, say};
+use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, eventually};
+use inbox_guarantees::{kafka, nats, rabbitmq, redis, sqs};
+use inbox_runtime::brokers::Publisher;
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
+use inbox_runtime::brokers::redis::Redis;
+use inbox_runtime::testing::TimeLimit;
+use inbox_runtime::{Envelope, Inbox, MessageId, SourceConfig, Tx, inbox_handler};
+use lapin::types::AMQPValue;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use sqlx::{PgPool, Postgres};
+use tokio::time::sleep;
+
+use crate::broker::{Broker, Queue};
+use crate::consume::{Config, Role};
+use crate::database::Engine;
+use crate::options::Options;
+use crate::pair::compare;
+
+const REPLICAS: usize = 3;
+const DEPLOYS: usize = 2;
+const KEYS: i64 = 10;
+
+/// The messages that wait at each stop. That is more than the default prefetch, so some are still at the broker.
+const BACKLOG: i64 = 10 * KEYS;
+
+/// The goal for the longest wait. It depends on the machine, so missing it does not fail the run.
+const GOAL: Duration = Duration::from_secs(10);
+
+/// How long a backlog may take before its messages count as lost.
+const LIMIT: Duration = Duration::from_secs(150);
+
+/// The line that a replica prints once its source is open.
+const READY: &str = "ready";
+
+/// The settings of a queue and its source.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+enum Setup {
+    Kafka {
+        partitions: i32,
+    },
+    ClassicQueue,
+    QuorumQueue,
+    OneUnacked,
+    OneReader,
+    Fifo,
+    /// All replicas read concurrently. The other setups are those in which the guide promises order.
+    Shared(Broker),
+}
+
+impl Setup {
+    const ALL: [Self; 11] = [
+        Self::ClassicQueue,
+        Self::QuorumQueue,
+        Self::Shared(Broker::RabbitMq),
+        Self::OneUnacked,
+        Self::Shared(Broker::Nats),
+        Self::OneReader,
+        Self::Shared(Broker::Redis),
+        Self::Fifo,
+        Self::Shared(Broker::Sqs),
+        Self::Kafka { partitions: 1 },
+        Self::Kafka { partitions: 2 },
+    ];
+
+    const fn broker(self) -> Broker {
+        match self {
+            Self::Kafka { .. } => Broker::Kafka,
+            Self::ClassicQueue | Self::QuorumQueue => Broker::RabbitMq,
+            Self::OneUnacked => Broker::Nats,
+            Self::OneReader => Broker::Redis,
+            Self::Fifo => Broker::Sqs,
+            Self::Shared(broker) => broker,
+        }
+    }
+
+    const fn is_ordered(self) -> bool {
+        !matches!(self, Self::Shared(_))
+    }
+
+    fn describe(self) -> String {
+        match self {
+            Self::Kafka { partitions } => return format!("partitions: {partitions}"),
+            Self::ClassicQueue => "classic, single active consumer",
+            Self::QuorumQueue => "quorum, single active consumer",
+            Self::OneUnacked => "one unacknowledged message",
+            Self::OneReader => "one reader",
+            Self::Fifo => "FIFO",
+            Self::Shared(_) => "shared",
+        }
+        .to_owned()
+    }
+
+    async fn create_queue(self) -> Queue {
+        let broker = self.broker();
+        let single = ("x-single-active-consumer", AMQPValue::Boolean(true));
+        let unlimited = ("x-delivery-limit", AMQPValue::LongInt(i32::MAX));
+        let rabbitmq = async |kind, arguments| {
+            let queue = rabbitmq::TestQueue::on(&broker.url(), kind, arguments).await;
+            queue.name
+        };
+        let arguments = [single, unlimited];
+        broker.queue(&match self {
+            Self::Kafka { partitions } => kafka::TestTopic::new(partitions).await.name,
+            Self::ClassicQueue => rabbitmq(QueueKind::Classic, &arguments[..1]).await,
+            Self::QuorumQueue => rabbitmq(QueueKind::Quorum, &arguments[..]).await,
+            Self::OneUnacked => {
+                let consumer = json!({ "max_ack_pending": 1 });
+                nats::TestStream::new(consumer).await.name
+            }
+            Self::Shared(Broker::Nats) => nats::TestStream::new(json!({})).await.name,
+            Self::Fifo => sqs::TestQueue::new(&[("FifoQueue", "true")]).await.url,
+            Self::OneReader | Self::Shared(_) => return broker.create_queue().await,
+        })
+    }
+
+    /// Returns the source of the replica in `slot`.
+    fn source(self, queue: &Queue, slot: usize) -> SourceConfig {
+        let Queue { broker, url, name } = queue;
+        let source = match broker {
+            Broker::Kafka => SourceConfig::new(Kafka::new(url).topic(name).group(name)),
+            Broker::RabbitMq if self == Self::QuorumQueue => {
+                SourceConfig::new(RabbitMq::new(url).queue(name).delivery_limit(u32::MAX))
+            }
+            Broker::RabbitMq => SourceConfig::new(RabbitMq::new(url).queue(name)),
+            Broker::Nats => SourceConfig::new(Nats::new(url).consumer(name, nats::CONSUMER)),
+            Broker::Redis if self == Self::OneReader && slot > 0 => SourceConfig::without_broker(),
+            Broker::Redis => {
+                // The replicas of a shared stream get new names, as new hosts would.
+                let reader = if self.is_ordered() {
+                    0
+                } else {
+                    std::process::id()
+                };
+                let stream = Redis::new(url).stream(name, redis::GROUP);
+                SourceConfig::new(stream.consumer_name(format!("billing-{reader}")))
+            }
+            Broker::Sqs => SourceConfig::new(sqs::TestQueue::at(name).source()),
+        };
+        match self {
+            Self::QuorumQueue | Self::OneUnacked => source.prefetch(1),
+            // A source without a broker would otherwise have other default places than the stream.
+            Self::OneReader => source.id("header:message-id"),
+            _ => source,
+        }
+    }
+}
+
+/// The service that is deployed.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Service {
+    setup: Setup,
+    is_stored: bool,
+}
+
+#[inbox_handler(consumer = "billing", order_by = "payload:/account")]
+async fn charge(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+    // Leaves time for another replica to overtake.
+    sleep(Duration::from_millis(fastrand::u64(..10))).await;
+    Postgres::bill(tx, &order, id.as_str()).await
+}
+
+#[inbox_handler(consumer = "billing", order_by = "payload:/account", mode = "stored")]
+async fn charge_stored(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> sqlx::Result<()> {
+    charge(order, tx, id).await
+}
+
+impl Service {
+    /// Runs one replica until `stop`, in its own process.
+    pub(crate) async fn serve(self, config: &Config, pool: PgPool, stop: impl Future) {
+        let source = self.setup.source(&config.queues[0], config.slot);
+        let builder = Inbox::builder(pool).source("orders", source);
+        let builder = builder.register(match self.is_stored {
+            true => charge_stored::handler(),
+            false => charge::handler(),
+        });
+        let inbox = builder.build().await.expect("failed to build the inbox");
+        let monitor = inbox.monitor();
+        tokio::spawn(async move {
+            eventually(READY, || async { monitor.health().is_ready() }).await;
+            say(format_args!("{READY}"));
+        });
+        inbox.run_until(async { drop(stop.await) }).await;
+    }
+
+    /// Returns the first columns of its row in the table.
+    fn describe(self) -> String {
+        let (broker, queue) = (self.setup.broker().name(), self.setup.describe());
+        let mode = if self.is_stored { "stored" } else { "inline" };
+        format!("{broker} | {queue} | {mode}")
+    }
+}
+
+/// Deploys each service on these brokers.
+pub(crate) async fn run(options: &Options, brokers: &[Broker]) -> ExitCode {
+    let mut rng = Rng::with_seed(options.seed);
+    let mut code = ExitCode::SUCCESS;
+    let mut summary = "| broker | longest wait |\n|---|---:|".to_owned();
+    println!(
+        "| broker | queue | mode | messages | out of order | lost | doubled | longest wait |\n\
+         |---|---|---|---:|---:|---:|---:|---:|"
+    );
+    for &broker in brokers {
+        let mut longest = Duration::ZERO;
+        for setup in Setup::ALL.into_iter().filter(|it| it.broker() == broker) {
+            // Without order, a stored handler would add nothing that an inline one does not show.
+            for is_stored in [false]
+                .into_iter()
+                .chain(setup.is_ordered().then_some(true))
+            {
+                let mut run = Run::new(Service { setup, is_stored }, &options.log).await;
+                Box::pin(run.deploy(&mut rng)).await;
+                longest = longest.max(run.longest_wait);
+                if !run.judge().await {
+                    code = ExitCode::FAILURE;
+                }
+            }
+        }
+        let note = if longest > GOAL {
+            ", over the goal"
+        } else {
+            ""
+        };
+        summary += &format!("\n| {} | {longest:.1?}{note} |", broker.name());
+    }
+    println!("\n{summary}\n\nThe goal for the longest wait is {GOAL:?}.");
+    code
+}
+
+/// The deploys of one service.
+struct Run {
+    service: Service,
+    sandbox: Sandbox<Postgres>,
+    config: Config,
+    publisher: Box<dyn Publisher>,
+    /// The number of the last order. Orders are numbered from 1, and take turns at the keys.
+    published: i64,
+    /// The longest time from a stop until its whole backlog had taken effect.
+    longest_wait: Duration,
+}
+
+impl Run {
+    async fn new(service: Service, log: &str) -> Self {
+        let (sandbox, queue) = tokio::join!(Postgres::fresh(3), service.setup.create_queue());
+        let (role, publisher) = (Role::Replica(service), queue.publisher());
+        Self {
+            config: Config::new(Engine::Postgres, role, &sandbox.url, vec![queue], log),
+            service,
+            sandbox,
+            publisher,
+            published: 0,
+            longest_wait: Duration::ZERO,
+        }
+    }
+
+    async fn start(&self, slot: usize) -> Consumer {
+        let program = std::env::current_exe().expect("failed to find this executable");
+        let config = Config {
+            slot,
+            seed: fastrand::u64(..),
+            ..self.config.clone()
+        };
+        let mut replica = Consumer::start(program, &config);
+        replica.until(READY).await;
+        replica
+    }
+
+    async fn deploy(&mut self, rng: &mut Rng) {
+        let mut replicas = Vec::new();
+        for slot in 0..REPLICAS {
+            replicas.push(self.start(slot).await);
+        }
+        for turn in 0..DEPLOYS * REPLICAS {
+            let (old, slot) = (replicas.remove(0), turn % REPLICAS);
+            // Both orders are common, but the guide says to stop the only reader of a stream first.
+            let starts_first = turn.is_multiple_of(2) && self.service.setup != Setup::OneReader;
+            if starts_first {
+                replicas.push(self.start(slot).await);
+                // The stop comes at any point of the rebalance that this has caused.
+                sleep(Duration::from_millis(rng.u64(..1_500))).await;
+            }
+            let lock = self.pile_up().await;
+            let replacing = async {
+                old.stop().await;
+                if !starts_first {
+                    replicas.push(self.start(slot).await);
+                }
+            };
+            let ((), wait) = tokio::join!(replacing, self.work_off(lock));
+            self.longest_wait = self.longest_wait.max(wait);
+            if wait >= LIMIT {
+                break;
+            }
+        }
+        futures_util::future::join_all(replicas.into_iter().map(Consumer::stop)).await;
+    }
+
+    /// Publishes a backlog, which nobody can store or charge until the returned transaction ends.
+    async fn pile_up(&mut self) -> sqlx::Transaction<'static, Postgres> {
+        let mut lock = self.sandbox.pool.begin().await.expect("no transaction");
+        let locking = sqlx::query("LOCK TABLE ledger, inbox_messages IN SHARE MODE");
+        locking.execute(&mut *lock).await.expect("no lock");
+        let destination = self.config.queues[0].destination();
+        for _ in 0..BACKLOG / KEYS {
+            // A batch has one message for each key, because a publisher need not keep the order within a batch.
+            let batch = Vec::from_iter((1..=KEYS).map(|n| order(self.published + n)));
+            for confirm in self.publisher.publish_all(&destination, &batch).await {
+                confirm.expect("not published");
+            }
+            self.published += KEYS;
+        }
+        lock
+    }
+
+    /// Releases the backlog once the stop has begun, and returns the time until all of it has taken effect.
+    async fn work_off(&self, lock: sqlx::Transaction<'_, Postgres>) -> Duration {
+        let (began, mut time_limit) = (Instant::now(), TimeLimit::new(LIMIT));
+        sleep(Duration::from_millis(100)).await;
+        lock.rollback().await.expect("no rollback");
+        let charged = "SELECT count(DISTINCT amount) FROM ledger";
+        while self.sandbox.number(charged).await < self.published && time_limit.has_time_left() {
+            sleep(Duration::from_millis(50)).await;
+        }
+        began.elapsed()
+    }
+
+    /// Prints the service's row. Returns `true` if each order was charged once, and in order where that is promised.
+    async fn judge(self) -> bool {
+        let charges: Vec<i64> = sqlx::query_scalar("SELECT amount FROM ledger ORDER BY id")
+            .fetch_all(&self.sandbox.pool)
+            .await
+            .expect("no ledger");
+        let mut verdict = compare(
+            &Vec::from_iter((1..=self.published).map(id)),
+            &Vec::from_iter(charges.iter().copied().map(id)),
+        );
+        let mut out_of_order = "not promised".to_owned();
+        if self.service.setup.is_ordered() {
+            let overtaken = overtaken(&charges);
+            out_of_order = overtaken.len().to_string();
+            verdict.wrong.extend(overtaken);
+        }
+        let name = self.service.describe();
+        verdict.print_violations(&name);
+        println!(
+            "| {name} | {} | {out_of_order} | {} | {} | {:.1?} |",
+            self.published,
+            verdict.lost.len(),
+            verdict.doubled.len(),
+            self.longest_wait
+        );
+        keep_log_if(
+            !verdict.is_good() || self.longest_wait > GOAL,
+            &self.config.log_file,
+        );
+        verdict.is_good()
+    }
+}
+
+fn keep_log_if(is_needed: bool, log: &Path) {
+    if is_needed {
+        eprintln!("  help: the replicas' log is in {}", log.display());
+    } else {
+        let _ = std::fs::remove_file(log);
+    }
+}
+
+fn id(number: i64) -> String {
+    format!("m-{number}")
+}
+
+fn order(number: i64) -> Envelope {
+    let account = format!("key-{}", number % KEYS);
+    let payload = json!({ "account": account, "amount": number }).to_string();
+    Envelope::new(payload).id(id(number)).key(account)
+}
+
+/// Names each order that took effect after a later one with its key.
+fn overtaken(charges: &[i64]) -> Vec<String> {
+    let (mut newest, mut overtaken) = (HashMap::new(), Vec::new());
+    for &number in charges {
+        let newest = newest.entry(number % KEYS).or_insert(number);
+        if number < *newest {
+            overtaken.push(format!("{} ran after {}", id(number), id(*newest)));
+        }
+        *newest = number.max(*newest);
+    }
+    overtaken
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_order_behind_a_later_one_with_its_key_is_overtaken() {
+        assert_eq!(overtaken(&[2, 1, 11, 12]), [""; 0]);
+        let found = overtaken(&[21, 2, 1, 11, 31]);
+        assert_eq!(found, ["m-1 ran after m-21", "m-11 ran after m-21"]);
+    }
+}
