@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler, shutdown_signal};
+use inbox_runtime::{HandlerError, Inbox, State, Tx, inbox_handler};
 use sqlx::Postgres;
 
 use crate::broker::{Broker, CHARGES, ORDERS};
@@ -102,6 +102,6 @@ pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, Str
         }
         println!("{consuming}");
     });
-    inbox.run_until(shutdown_signal()).await;
+    inbox.run_until(broker.shutdown()).await;
     Ok(true)
 }

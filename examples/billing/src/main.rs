@@ -97,10 +97,10 @@ fn main() -> ExitCode {
         Err(error) => return failed(&format!("cannot start the tokio runtime: {error}")),
     };
     let answer = match args.as_slice() {
-        ["consume"] => runtime.block_on(consume::consume(broker, false)),
-        ["consume", "--slow"] => runtime.block_on(consume::consume(broker, true)),
+        ["consume"] => runtime.block_on(consume::consume(&*broker, false)),
+        ["consume", "--slow"] => runtime.block_on(consume::consume(&*broker, true)),
         ["produce", count] => match number_of_orders(count) {
-            Ok(count) => runtime.block_on(produce::produce(broker, count)),
+            Ok(count) => runtime.block_on(produce::produce(&*broker, count)),
             Err(problem) => Err(problem),
         },
         ["check", count] => match number_of_orders(count) {
@@ -122,7 +122,7 @@ fn main() -> ExitCode {
 }
 
 /// Removes `--broker NAME` from the arguments and returns that broker.
-fn chosen_broker(args: &mut Vec<&str>) -> Result<&'static dyn Broker, String> {
+fn chosen_broker(args: &mut Vec<&str>) -> Result<Box<dyn Broker>, String> {
     let Some(place) = args.iter().position(|arg| *arg == "--broker") else {
         return broker::named("rabbitmq");
     };

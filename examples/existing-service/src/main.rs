@@ -51,9 +51,13 @@ async fn serve(config: Config, pool: PgPool, listener: TcpListener) -> Result<()
     let router = http::router(pool, move || monitor.health().is_ready()); // inbox
     let server = axum::serve(listener, router).with_graceful_shutdown(shutdown_signal());
     let server = tokio::spawn(server.into_future());
-    inbox.run_until(shutdown_signal()).await; // inbox
-    // Without a limit, a client that has stalled would hold up the shutdown forever.
-    let _ = tokio::time::timeout(Duration::from_secs(5), server).await;
+    // The server stops first, so that the inbox can still process its last requests.
+    let stop_server = async {
+        shutdown_signal().await;
+        // Without a limit, a client that has stalled would hold up the shutdown forever.
+        let _ = tokio::time::timeout(Duration::from_secs(5), server).await;
+    };
+    inbox.run_until(stop_server).await; // inbox
     Ok(())
 }
 

@@ -113,7 +113,8 @@ async fn main() -> Result<(), BoxError> {
     }))?;
     let (metrics, listener) = (export_metrics()?, TcpListener::bind(ADDRESS).await?);
     println!("Serving metrics at http://{ADDRESS}/metrics. Press Ctrl-C to stop.");
-    tokio::spawn(axum::serve(listener, metrics).into_future());
+    let server = axum::serve(listener, metrics).with_graceful_shutdown(shutdown_signal());
+    let server = tokio::spawn(server.into_future());
 
     let (folder, broker) = (tempfile::tempdir()?, MemoryBroker::new());
     let inbox = configure(open(folder.path()).await?, &broker);
@@ -129,6 +130,11 @@ async fn main() -> Result<(), BoxError> {
             broker.clear_log();
         }
     });
-    inbox.run_until(shutdown_signal()).await;
+    let stop_server = async {
+        shutdown_signal().await;
+        // Without a limit, a client that has stalled would hold up the shutdown forever.
+        let _ = tokio::time::timeout(Duration::from_secs(5), server).await;
+    };
+    inbox.run_until(stop_server).await;
     Ok(())
 }

@@ -90,6 +90,7 @@ async fn run(
         .migrate_on_start()
         .build()
         .await?;
+    // The server stops first, so that the inbox can still process its last requests.
     inbox
         .run_until(serve(listener, bank.router(), shutdown))
         .await;

@@ -26,6 +26,11 @@ pub(crate) trait Broker {
     async fn destination(&self, name: &str) -> Result<String, String> {
         Ok(name.to_owned())
     }
+
+    /// Waits until the inbox should stop.
+    async fn shutdown(&self) {
+        inbox_runtime::shutdown_signal().await;
+    }
 }
 
 /// Fails immediately for an invalid address, instead of retrying it.

@@ -22,16 +22,16 @@ pub(crate) const NAMES: &str = "\
 --broker webhooks   no broker; HTTP requests to WEBHOOK_ADDRESS, signed with WEBHOOK_SECRET
 ";
 
-pub(crate) fn named(name: &str) -> Result<&'static dyn Broker, String> {
+pub(crate) fn named(name: &str) -> Result<Box<dyn Broker>, String> {
     match name {
-        "rabbitmq" => Ok(&rabbitmq::OnRabbitMq),
+        "rabbitmq" => Ok(Box::new(rabbitmq::OnRabbitMq)),
         #[cfg(feature = "kafka")]
-        "kafka" => Ok(&kafka::OnKafka),
-        "nats" => Ok(&nats::OnNats),
-        "redis" => Ok(&redis::OnRedis),
+        "kafka" => Ok(Box::new(kafka::OnKafka)),
+        "nats" => Ok(Box::new(nats::OnNats)),
+        "redis" => Ok(Box::new(redis::OnRedis)),
         #[cfg(feature = "sqs")]
-        "sqs" => Ok(&sqs::OnSqs),
-        "webhooks" => Ok(&webhooks::OnWebhooks),
+        "sqs" => Ok(Box::new(sqs::OnSqs)),
+        "webhooks" => Ok(Box::new(webhooks::OnWebhooks::default())),
         other => Err(format!(
             "the broker `{other}` is unknown or not enabled in this build\n\n{NAMES}"
         )),

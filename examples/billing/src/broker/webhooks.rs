@@ -1,5 +1,7 @@
 //! Runs the example without a broker. The relay posts signed requests, and a 2xx response confirms each one.
 
+use std::cell::Cell;
+use std::io;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
@@ -12,16 +14,20 @@ use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use inbox_runtime::brokers::webhooks::{StandardWebhooks, Webhook};
 use inbox_runtime::brokers::{PublishError, Publisher};
-use inbox_runtime::{BoxError, Envelope, Place, SourceConfig};
+use inbox_runtime::{BoxError, Envelope, Place, SourceConfig, shutdown_signal};
 use sha2::Sha256;
 use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
 
 use super::common::{Broker, Builder, works};
 use crate::environment;
 
 const TYPE_HEADER: &str = "webhook-type";
 
-pub(super) struct OnWebhooks;
+#[derive(Default)]
+pub(super) struct OnWebhooks {
+    server: Cell<Option<JoinHandle<io::Result<()>>>>,
+}
 
 #[async_trait(?Send)]
 impl Broker for OnWebhooks {
@@ -40,7 +46,8 @@ impl Broker for OnWebhooks {
         let listener = TcpListener::bind(&address)
             .await
             .map_err(|error| format!("WEBHOOK_ADDRESS: cannot listen at `{address}`: {error}"))?;
-        tokio::spawn(axum::serve(listener, router).into_future());
+        let server = axum::serve(listener, router).with_graceful_shutdown(shutdown_signal());
+        self.server.set(Some(tokio::spawn(server.into_future())));
         Ok(inbox)
     }
 
@@ -54,6 +61,15 @@ impl Broker for OnWebhooks {
 
     async fn destination(&self, name: &str) -> Result<String, String> {
         Ok(format!("http://{}/{name}", address()?))
+    }
+
+    /// The server stops first, so that the inbox can still process its last requests.
+    async fn shutdown(&self) {
+        shutdown_signal().await;
+        if let Some(server) = self.server.take() {
+            // Without a limit, a client that has stalled would hold up the shutdown forever.
+            let _ = tokio::time::timeout(Duration::from_secs(5), server).await;
+        }
     }
 }
 
