@@ -567,7 +567,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Sets how long shutdown waits for running handlers before rolling them back.
     ///
     /// Defaults to 25 seconds, and can be up to 1 day. Keep it below the time after which your platform kills the
-    /// process.
+    /// process. A commit that has begun is never canceled, so it can add up to the
+    /// [commit timeout](Self::commit_timeout).
     ///
     /// # Examples
     ///
