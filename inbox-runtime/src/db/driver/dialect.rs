@@ -104,10 +104,10 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
         Vec::new()
     }
 
-    /// Returns a DELETE of the rows in the list `ids`, which waits for no other row.
+    /// Returns a DELETE of the rows with these `ids`, which waits for no other row. There must be at least one.
     #[must_use]
-    fn delete_by_id(table: &str, ids: &str) -> String {
-        format!("DELETE FROM {table} WHERE id IN ({ids})")
+    fn delete_by_id(table: &str, ids: &[i64]) -> String {
+        format!("DELETE FROM {table} WHERE {}", has_id(ids.iter().copied()))
     }
 
     /// Returns the condition that the time in `column` is not after `time`.

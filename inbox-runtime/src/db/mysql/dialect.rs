@@ -88,9 +88,9 @@ impl Dialect for MySql {
         format!("TIMESTAMPDIFF(MICROSECOND, '1970-01-01', {time})")
     }
 
-    /// Without the hint, MariaDB scans a small table and waits for the rows that other transactions are inserting.
-    fn delete_by_id(table: &str, ids: &str) -> String {
-        format!("DELETE {table} FROM {table} FORCE INDEX (PRIMARY) WHERE id IN ({ids})")
+    fn delete_by_id(table: &str, ids: &[i64]) -> String {
+        let rows = Vec::from_iter(ids.iter().map(|id| format!("SELECT {id} AS wanted_id")));
+        delete_by_key(table, "PRIMARY", &["id"], &rows)
     }
 
     fn on_conflict(table: &str, _key: &str, changes: &[(&str, &str)], condition: &str) -> String {
@@ -171,6 +171,19 @@ impl fmt::Display for Flavor {
         let product = if self.is_mariadb { "MariaDB" } else { "MySQL" };
         write!(f, "{product} {}.{}", self.version.0, self.version.1)
     }
+}
+
+/// Returns a DELETE that looks up each row in one of the unique `indexes`, and therefore waits for no other row.
+///
+/// Each of the `rows` is a SELECT of literals, with a `wanted_COLUMN` for each column of the `key`. Both the join and
+/// the hint are needed. Otherwise, the server scans a small table, and waits for each row of an open transaction.
+pub(super) fn delete_by_key(table: &str, indexes: &str, key: &[&str], rows: &[String]) -> String {
+    let is_equal = |column| format!("{column} = wanted.wanted_{column}");
+    format!(
+        "DELETE {table} FROM ({}) AS wanted STRAIGHT_JOIN {table} FORCE INDEX ({indexes}) ON {}",
+        rows.join(" UNION ALL "),
+        Vec::from_iter(key.iter().map(is_equal)).join(" AND "),
+    )
 }
 
 /// Formats bytes as a hex literal.

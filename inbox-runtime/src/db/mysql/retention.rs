@@ -1,11 +1,12 @@
 //! A purge batch on MariaDB and MySQL, which reads without locks and then deletes by key.
 
+use inbox_core::__internal::Backend as _;
 use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
-use super::dialect::{Statements, binary, lock_name, seconds};
+use super::dialect::{Statements, binary, delete_by_key, lock_name, seconds};
 use crate::db::database::{Partitioning, Purging};
 use crate::db::driver::dialect::list;
-use crate::db::driver::query::{Query, Row, changed, one_row, run};
+use crate::db::driver::query::{Query, Row, all_rows, changed, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::operations::retention::{
@@ -27,14 +28,18 @@ impl Purging for MySql {
         statements: &Statements,
         batch: &PurgeBatch<'_>,
     ) -> sqlx::Result<Purged> {
-        let mut limits = vec![("innodb_lock_wait_timeout", seconds(LOCK_TIMEOUT))];
+        let mut settings = vec![("innodb_lock_wait_timeout", seconds(LOCK_TIMEOUT))];
         // MySQL has no timeout for statements that write.
         if statements.flavor.is_mariadb {
-            limits.push(("max_statement_time", seconds(STATEMENT_TIMEOUT)));
+            settings.push(("max_statement_time", seconds(STATEMENT_TIMEOUT)));
         }
-        // The lock and the timeouts belong to the session, which the caller closes after an error.
+        // Erasing must skip locked rows, as in the inbox's other transactions. See `set_options`.
+        if statements.flavor.has_snapshot_isolation {
+            settings.push(("innodb_snapshot_isolation", 0));
+        }
+        // The lock and the settings belong to the session, which the caller closes after an error.
         let lock = lock_name("purge", &statements.tables.processed);
-        let current = list(&limits, |(name, _)| {
+        let current = list(&settings, |(name, _)| {
             format!("CONCAT('{name} = ', @@{name})")
         });
         let select = format!(
@@ -50,7 +55,7 @@ impl Purging for MySql {
         );
         let begin = format!(
             "SET SESSION {}; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; START TRANSACTION",
-            list(&limits, |(name, value)| format!("{name} = {value}"))
+            list(&settings, |(name, value)| format!("{name} = {value}"))
         );
         let mut tx = conn.begin_with(AssertSqlSafe(begin)).await?;
         let purged = match batch.expiry.deletes() {
@@ -105,21 +110,30 @@ async fn delete_expired(
             is_needed.into(),
         ));
     }
-    let is_equal = |column| format!("{column} = expired.expired_{column}");
-    let has_key = Vec::from_iter(key.iter().map(is_equal)).join(" AND ");
     let mut removed = 0;
     for keys in keys.chunks(BATCH_SIZE) {
-        // Use a join, because a long IN list makes the server scan the table and wait for every uncommitted claim.
-        // Check the time again in case a row has changed. `+ INTERVAL 0` prevents use of the time index.
-        let delete = format!(
-            "DELETE {table} FROM ({}) AS expired STRAIGHT_JOIN {table} \
-             ON {has_key} \
-             WHERE {time} + INTERVAL 0 SECOND < '{cutoff}'",
-            keys.join(" UNION ALL ")
-        );
+        let indexes = unique_indexes(conn, table, key[0]).await?;
+        // Check the time again in case a row has changed.
+        let delete = delete_by_key(table, &indexes, key, keys);
+        let delete = format!("{delete} WHERE {time} < '{cutoff}'");
         removed += changed::<MySql>(conn, delete).await? as u64;
     }
     finish_batch::<MySql>(conn, tables, batch, rows.len() as u64, removed, next).await
+}
+
+/// Lists the unique indexes that include `column`. The key is not always the primary one, and has no fixed name.
+async fn unique_indexes(
+    conn: &mut MySqlConnection,
+    table: &str,
+    column: &str,
+) -> sqlx::Result<String> {
+    let show =
+        format!("SHOW INDEX FROM {table} WHERE Non_unique = 0 AND LOWER(Column_name) = '{column}'");
+    let mut names = Vec::new();
+    for index in all_rows::<MySql>(conn, show).await? {
+        names.push(MySql::quoted(&index.text("Key_name")?));
+    }
+    Ok(names.join(", "))
 }
 
 /// Returns a SELECT of literals for the key in `row`.
@@ -130,7 +144,7 @@ fn select_key(row: &Row<MySql>, key: &[&str]) -> sqlx::Result<String> {
             "id" => row.integer::<i64>(column)?.to_string(),
             _ => binary(row.bytes(column)?),
         };
-        values.push(format!("{value} AS expired_{column}"));
+        values.push(format!("{value} AS wanted_{column}"));
     }
     Ok(format!("SELECT {}", values.join(", ")))
 }

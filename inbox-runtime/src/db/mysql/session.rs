@@ -183,9 +183,14 @@ impl Sessions for MySql {
 
 /// Returns the statement that gives the session the options of its next transaction.
 pub(super) fn set_options(flavor: Flavor, begin: Begin) -> impl Display {
-    // InnoDB's default REPEATABLE READ reads from the snapshot, but overwrites rows that were committed after it.
-    let (isolation, check_writes) = match begin.isolation {
+    let (isolation, snapshot_isolation) = match begin.isolation {
+        // An UPDATE that scans a small table must skip the locked rows that it does not need. With this setting, which
+        // MariaDB 11.8 has on by default, it would wait for them.
+        Isolation::ReadCommitted if flavor.has_snapshot_isolation => {
+            ("READ-COMMITTED", ", innodb_snapshot_isolation = OFF")
+        }
         Isolation::ReadCommitted => ("READ-COMMITTED", ""),
+        // InnoDB's default REPEATABLE READ reads from the snapshot, but overwrites rows that were committed after it.
         Isolation::RepeatableRead if flavor.has_snapshot_isolation => {
             ("REPEATABLE-READ", ", innodb_snapshot_isolation = ON")
         }
@@ -204,6 +209,6 @@ pub(super) fn set_options(flavor: Flavor, begin: Begin) -> impl Display {
             )?;
         }
         let [level, _] = flavor.transaction_settings();
-        write!(f, ", {level} = '{isolation}'{check_writes}")
+        write!(f, ", {level} = '{isolation}'{snapshot_isolation}")
     })
 }

@@ -18,6 +18,8 @@ mod local;
 #[cfg(feature = "servers")]
 mod mail_recipe;
 #[cfg(feature = "servers")]
+mod open_transactions;
+#[cfg(feature = "servers")]
 mod permanent_failures;
 mod plain;
 #[cfg(feature = "servers")]

@@ -139,7 +139,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         if rows.is_empty() {
             return Ok(());
         }
-        let delete = Db::delete_by_id(self.table, &id_list(rows.iter().copied()));
+        let delete = Db::delete_by_id(self.table, rows);
         changed::<Db>(self.conn, delete).await.map(drop)
     }
 

@@ -262,6 +262,13 @@ on_each_database!(
             "{}",
             log.text()
         );
+
+        // The purge must find the key of the claims, which need not be the primary one.
+        let long_ago = Db::in_seconds(-100 * 24 * 3600);
+        let expire = format!("UPDATE inbox_processed_messages SET received_at = {long_ago}");
+        sandbox.run(&expire).await;
+        let all = inbox_runtime::admin::Filter::new().all_consumers();
+        assert_eq!(sandbox.admin().await.purge(&all, drop).await.unwrap(), 4);
     }
 );
 
