@@ -78,8 +78,9 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 "a resend is failing (see `inbox outbox cancel-resend`); {resending}"
             ))
         } else if !has_relay {
-            let text = "no running process has a relay with a publisher; start one, or for messages that were \
-                published with `.local()`, add a `SourceConfig::local()` source to the consumer that they are sent to";
+            // A report does not say whether its process relays local messages.
+            let text = "no running process sends to a broker; if the messages are for one, add `.relay(..)`. If they \
+                are local, check the log of their consumer, or add a `SourceConfig::local()` source if it has none";
             Some(text.to_owned())
         } else {
             let blocking = dead.as_ref().filter(|_| size.deferred > 0);
