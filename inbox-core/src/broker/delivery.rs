@@ -13,8 +13,13 @@ pub struct Delivery {
     pub token: SettleToken,
     /// Whether the broker may have delivered this message before.
     ///
-    /// Deduplication does not depend on it. But the inbox looks up earlier failures only for a redelivery, so an
-    /// unmarked copy of a parked or dead-lettered message runs again.
+    /// An adapter must set this for every message that returns after a nack or a lost assignment, unless it reports
+    /// [`earlier_deliveries`](Self::earlier_deliveries). If the broker cannot tell, set it for every delivery, which
+    /// is slower.
+    ///
+    /// Deduplication does not depend on it, but retries do, because the inbox looks up earlier failures only for a
+    /// redelivery. Without the mark, a message that was nacked for a retry runs as its first attempt again, a message
+    /// that crashes the process is never dead-lettered, and a copy of a parked message runs too early.
     pub redelivered: bool,
     /// The number of earlier deliveries, if the broker counts them. It is never compared with `max_attempts`, because
     /// it also increases when a connection drops.

@@ -9,7 +9,8 @@
 //! The generated test `which_cases_apply` lists all such cases. [`run_all`] runs the suite without a test harness, and
 //! [`recorded`] records deliveries and acks for your own tests.
 //!
-//! [`Source`](inbox_runtime::adapter::Source) documents the contract of an adapter.
+//! [`Source`](inbox_runtime::adapter::Source) documents the contract of an adapter. The suite never calls a
+//! [`Publisher`](inbox_runtime::brokers::Publisher), so test yourself that yours reports every failure.
 //!
 //! # Examples
 //!
@@ -34,7 +35,8 @@
 //! /// The broker.
 //! #[derive(Clone, Default)]
 //! struct Tiny {
-//!     ready: Arc<Mutex<VecDeque<Envelope>>>,
+//!     /// Each message, and whether it was delivered before.
+//!     ready: Arc<Mutex<VecDeque<(Envelope, bool)>>>,
 //!     unsettled: Arc<AtomicU64>,
 //!     changed: watch::Sender<()>,
 //! }
@@ -83,16 +85,16 @@
 //!         if in_flight.len() == self.prefetch {
 //!             return None;
 //!         }
-//!         let envelope = self.broker.ready.lock().unwrap().pop_front()?;
+//!         let (envelope, redelivered) = self.broker.ready.lock().unwrap().pop_front()?;
 //!         let number = TOKENS.fetch_add(1, Ordering::Relaxed);
 //!         in_flight.insert(number, envelope.clone());
 //!         self.broker.unsettled.fetch_add(1, Ordering::SeqCst);
-//!         Some(Delivery::new(envelope, SettleToken::new(number)))
+//!         Some(Delivery::new(envelope, SettleToken::new(number)).redelivered(redelivered))
 //!     }
 //!
 //!     fn end(&self, message: Envelope, disposition: Disposition) {
 //!         if disposition != Disposition::Ack {
-//!             self.broker.ready.lock().unwrap().push_front(message);
+//!             self.broker.ready.lock().unwrap().push_front((message, true));
 //!         }
 //!         self.broker.unsettled.fetch_sub(1, Ordering::SeqCst);
 //!         self.broker.changed.send_replace(());
@@ -166,7 +168,7 @@
 //!     }
 //!
 //!     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {
-//!         self.0.ready.lock().unwrap().extend(messages.iter().cloned());
+//!         self.0.ready.lock().unwrap().extend(messages.iter().map(|message| (message.clone(), false)));
 //!         self.0.changed.send_replace(());
 //!         Ok(())
 //!     }
