@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use inbox_core::__internal::InvalidDocument;
 use inbox_core::Envelope;
 
-use crate::db::driver::dialect::{Dialect, as_micros, has_id};
+use crate::db::driver::dialect::{Dialect, as_micros, has_id, only_if};
 use crate::db::driver::query::{Query, Row, changed};
 use crate::db::tables::filter::Filter;
 use crate::db::tables::outbox::plain;
@@ -130,9 +130,9 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let waits = &format!(
             "status = {Dead} OR (status IN ({Scheduled}, {Waiting}) AND next_attempt_at IS NOT NULL)"
         );
-        let rows = format!(
-            "{} AND resent_at IS NULL AND ({waits})",
-            has_id(ids.iter().copied())
+        let rows = only_if(
+            &has_id(ids.iter().copied()),
+            &format!("resent_at IS NULL AND ({waits})"),
         );
         let resent = self.retry_resends(ids).await?;
         Ok(resent + self.update(&changes, &rows).await?)
@@ -146,14 +146,11 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let due = format!("status = {Waiting}, next_attempt_at = {}", Db::CURRENT_TIME);
         let failed =
             &format!("status = {Dead} OR (status = {Waiting} AND next_attempt_at IS NOT NULL)");
-        self.update(
-            &due,
-            &format!(
-                "{} AND resent_at IS NULL AND ({failed})",
-                has_id(ids.iter().copied())
-            ),
-        )
-        .await?;
+        let rows = only_if(
+            &has_id(ids.iter().copied()),
+            &format!("resent_at IS NULL AND ({failed})"),
+        );
+        self.update(&due, &rows).await?;
         let update = Query::<Db>::new(format!(
             "UPDATE {} SET destination = $1, failure = NULL, unroutable_since = NULL WHERE {}",
             self.table,

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use super::scan::{RowKey, Scan};
 use crate::db::database::Storing;
-use crate::db::driver::dialect::{as_micros, has_id};
+use crate::db::driver::dialect::{as_micros, has_id, only_if};
 use crate::db::driver::query::Query;
 use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
@@ -189,9 +189,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
              delayed_since = NULL, requested_until = NULL, last_error = NULL, is_retry = 1, rerun = $1",
             now = Db::CURRENT_TIME
         );
-        let done = format!(
-            "{} AND status = {Done} AND {IS_NOT_ERASED}",
-            has_id(batch.iter().map(|row| row.id))
+        let done = only_if(
+            &has_id(batch.iter().map(|row| row.id)),
+            &format!("status = {Done} AND {IS_NOT_ERASED}"),
         );
         // Outgoing ids are derived from this name, so its prefix must never change.
         let rerun = format!("replay:{rerun_id}");

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use inbox_core::Envelope;
 
 use super::scan::RECEIVED;
-use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id};
+use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id, only_if};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{ClaimKey, KEY_COLUMNS};
@@ -332,7 +332,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             "next_attempt_at = {now}, not_before = CASE WHEN not_before > {now} THEN {now} ELSE not_before END, \
              requested_until = CASE WHEN requested_until > {now} THEN {now} ELSE requested_until END"
         );
-        let rows = format!("{} AND {}", has_id(ids), is_delayed::<Db>(filter));
+        let rows = only_if(&has_id(ids), &is_delayed::<Db>(filter));
         Ok((self.update(&due, &rows).await?, last))
     }
 }

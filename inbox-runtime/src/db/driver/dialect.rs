@@ -136,6 +136,13 @@ pub(in crate::db) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {
     format!("id IN ({})", id_list(ids))
 }
 
+/// Adds a `condition` to one that names the `rows` of an UPDATE by their key, and keeps the server on that key.
+///
+/// MariaDB would otherwise use an index of the condition, where it waits for the rows of other open transactions.
+pub(in crate::db) fn only_if(rows: &str, condition: &str) -> String {
+    format!("{rows} AND CASE WHEN {condition} THEN 1 ELSE 0 END = 1")
+}
+
 pub(in crate::db) fn id_list(ids: impl IntoIterator<Item = i64>) -> String {
     list(ids, |id| id.to_string())
 }

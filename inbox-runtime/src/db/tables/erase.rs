@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::filter::Filter;
-use crate::db::driver::dialect::{Dialect, has_id, list};
+use crate::db::driver::dialect::{Dialect, has_id, list, only_if};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::values::letter_status::IS_CLOSED_LETTER;
@@ -139,8 +139,8 @@ impl Erasable {
             ids.extend(consumers);
         }
         let (table, has_content) = self.table_and_content(tables);
-        let update =
-            format!("UPDATE {table} SET {changes} WHERE {key} AND {has_content} AND {is_finished}");
+        let rows = only_if(&key, &format!("{has_content} AND {is_finished}"));
+        let update = format!("UPDATE {table} SET {changes} WHERE {rows}");
         let update = Query::<Db>::new(update).uncached().bytes(b"");
         ids.into_iter().fold(update, Query::id).execute(conn).await
     }

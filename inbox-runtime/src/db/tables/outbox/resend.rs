@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use super::record::{PublishOutcome, unsent};
 use super::rows::OutboxRows;
-use crate::db::driver::dialect::{Dialect, has_id, time_literal};
+use crate::db::driver::dialect::{Dialect, has_id, only_if, time_literal};
 use crate::db::driver::query::{Query, one_row};
 use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
@@ -120,7 +120,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
     /// Continues the resends of the dead rows among `ids`, and returns their number.
     pub(in crate::db) async fn retry_resends(&mut self, ids: &[i64]) -> sqlx::Result<usize> {
         let ids = has_id(ids.iter().copied());
-        let rows = format!("{ids} AND status = {Dead} AND resent_at IS NOT NULL");
+        let rows = only_if(&ids, &format!("status = {Dead} AND resent_at IS NOT NULL"));
         self.update(&format!("status = {Resending}"), &rows).await
     }
 

@@ -73,6 +73,9 @@ trait Metered: TestDatabase {
     /// The reads that deeper indexes may add. Scanning the narrowest index of a large table takes three times as many.
     const SLACK: i64 = 1_000;
 
+    /// The reads for each row that is found through an index, if a scan of the table can take far fewer.
+    const READS_BY_INDEX: i64 = 0;
+
     /// Creates a database, with the server that must outlive it.
     async fn metered() -> (Sandbox<Self>, Option<OwnServer>) {
         (Self::fresh(2).await, None)
@@ -119,6 +122,7 @@ impl Metered for Postgres {
 impl Metered for MySql {
     const ANALYZE: &str = "ANALYZE TABLE inbox_processed_messages, inbox_dead_letters, inbox_attempts, \
         inbox_messages, inbox_outbox, inbox_steps";
+    const READS_BY_INDEX: i64 = 2;
 
     /// InnoDB counts its reads only for the whole server.
     async fn metered() -> (Sandbox<Self>, Option<OwnServer>) {
@@ -452,9 +456,10 @@ on_each_database!(
         fill(&sandbox, &[without_keys], CAP + 1, CAP * 5 / 2).await;
         let large = Db::reads(&sandbox, async |pool| report(&sandbox, pool).await).await;
         // Without the cap, the reads would grow 2.5 times. With it, they still grow by half on InnoDB, whose primary
-        // key gains a level between these sizes.
+        // key gains a level between these sizes. MariaDB 11.8 scans the smaller table, and uses an index for the other.
+        let by_index = small.max(Db::READS_BY_INDEX * CAP as i64);
         assert!(
-            small > 0 && large < small * 2 + Db::SLACK,
+            small > 0 && large < by_index * 2 + Db::SLACK,
             "{small} reads grew to {large}"
         );
         let tables = status(sandbox.pool.clone()).await.tables;
