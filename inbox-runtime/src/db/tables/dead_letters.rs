@@ -120,15 +120,12 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
                 "(SELECT delayed_since FROM {messages} WHERE id = {})",
                 waited_in.row
             );
+            let entry = has_entry::<Db>(self.conn, self.table, letter).await?;
             let update = Query::<Db>::new(format!(
-                "UPDATE {} SET first_failed_at = {since} WHERE entry_key = $1 AND first_failed_at > {since}",
+                "UPDATE {} SET first_failed_at = {since} WHERE {entry} AND first_failed_at > {since}",
                 self.table
             ));
-            update
-                .bytes(&letter.entry_key())
-                .uncached()
-                .execute(self.conn)
-                .await?;
+            update.uncached().execute(self.conn).await?;
         }
         // These reasons can occur without a counted failure. Write the attempts row anyway, so that a copy whose
         // snapshot is too old to see the dead letter gets a serialization conflict.
@@ -224,10 +221,11 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         if key.query::<Db>(select).optional(self.conn).await?.is_some() {
             return Ok(false);
         }
+        let entry = has_entry::<Db>(self.conn, table, letter).await?;
         let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET hook_ran_at = {now} WHERE entry_key = $1"
+            "UPDATE {table} SET hook_ran_at = {now} WHERE {entry}"
         ));
-        check_written(update.bytes(&letter.entry_key()).execute(self.conn).await?).and(Ok(true))
+        check_written(update.uncached().execute(self.conn).await?).and(Ok(true))
     }
 
     /// Counts the entries that match a filter, up to its limit.
@@ -485,4 +483,19 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         discarded_at: row.optional_time("discarded_at_micros")?,
         replayed_at: row.optional_time("replayed_at_micros")?,
     })
+}
+
+/// Returns the condition for the entry of `letter`, by its id.
+///
+/// At REPEATABLE READ, MariaDB locks the gap before an entry that is updated by its key. Other dead letters would then
+/// wait for this one's hook.
+async fn has_entry<Db: Dialect>(
+    conn: &mut Db::Connection,
+    table: &str,
+    letter: &DeadLetter<'_>,
+) -> sqlx::Result<String> {
+    let entry_key = letter.entry_key();
+    let select = Query::<Db>::new(format!("SELECT id FROM {table} WHERE entry_key = $1"));
+    let row = select.bytes(&entry_key).uncached().optional(conn).await?;
+    Ok(has_id(row.map(|row| row.integer(0)).transpose()?))
 }

@@ -27,6 +27,8 @@ enum Slow {
     Handler,
     Rerun,
     Hook,
+    /// Not part of `ALL`, because MySQL runs that level as SERIALIZABLE, where reads lock the gaps between rows.
+    HookAtRepeatableRead,
 }
 
 impl Slow {
@@ -113,6 +115,16 @@ on_each_server!(
         Ok(())
     }
 
+    #[inbox_handler(
+        consumer = "refunds",
+        from = "refunds",
+        isolation = "repeatable read",
+        timeout = "10m"
+    )]
+    async fn refund(_order: OrderPlaced, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Err(HandlerError::reject("the account is closed"))
+    }
+
     async fn hook(failed: FailedMessage<'_>, _tx: &mut Tx<Db>) -> Result<(), HandlerError> {
         let State(gate): State<Gate> = failed.extract()?;
         gate.pass(&failed.extract()?).await;
@@ -168,6 +180,10 @@ on_each_server!(
                 sandbox.publish(message);
                 [None; 2]
             }
+            Slow::HookAtRepeatableRead => {
+                sandbox.broker.publish("refunds", message);
+                [None; 2]
+            }
         };
         eventually("the slow transaction is open", || async {
             *gate.is_reached.borrow()
@@ -181,8 +197,10 @@ on_each_server!(
         let builder = sandbox
             .inbox()
             .source("events", sandbox.broker.queue("events"))
+            .source("refunds", sandbox.broker.queue("refunds"))
             .source("books", SourceConfig::local())
             .register(charge::handler().dead_letter_hook(hook))
+            .register(refund::handler().dead_letter_hook(hook))
             .register(book::handler())
             .register(audit::handler())
             .relay(post.clone())
@@ -257,7 +275,9 @@ on_each_server!(
 async fn mysql_with_snapshot_isolation_finishes_too_and_the_pool_keeps_that_setting() {
     const TURN_ON: &str = "SET autocommit = 1 /*M! , innodb_snapshot_isolation = ON */";
     const IS_ON: &str = "SELECT 1 FROM DUAL WHERE TRUE /*M! AND @@innodb_snapshot_isolation */";
-    for slow in Slow::ALL {
+    let is_mariadb = MySql::fresh(1).await.is_mariadb().await;
+    let of_mariadb = is_mariadb.then_some(Slow::HookAtRepeatableRead);
+    for slow in of_mariadb.into_iter().chain(Slow::ALL) {
         let mut sandbox = MySql::fresh(16).await;
         let options = sandbox.pool.options().clone().after_connect(|conn, _| {
             Box::pin(async move { sqlx::raw_sql(TURN_ON).execute(conn).await.map(drop) })
