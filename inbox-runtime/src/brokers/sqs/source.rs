@@ -159,8 +159,6 @@ impl SqsSource {
     /// too, the source reopens. If it can still reach SQS, it makes its in-flight messages visible again after this
     /// wait.
     ///
-    /// SQS can still answer the poll of a process that has exited. Those messages wait for their visibility timeout.
-    ///
     /// SQS may still deliver messages to a poll that timed out, or whose process has exited. Those messages are
     /// redelivered after the visibility timeout.
     ///
