@@ -102,6 +102,6 @@ pub(crate) async fn consume(broker: &dyn Broker, slow: bool) -> Result<bool, Str
         }
         println!("{consuming}");
     });
-    inbox.run_until(broker.shutdown()).await;
+    inbox.run_until(broker.serve()).await;
     Ok(true)
 }

@@ -113,8 +113,6 @@ async fn main() -> Result<(), BoxError> {
     }))?;
     let (metrics, listener) = (export_metrics()?, TcpListener::bind(ADDRESS).await?);
     println!("Serving metrics at http://{ADDRESS}/metrics. Press Ctrl-C to stop.");
-    let server = axum::serve(listener, metrics).with_graceful_shutdown(shutdown_signal());
-    let server = tokio::spawn(server.into_future());
 
     let (folder, broker) = (tempfile::tempdir()?, MemoryBroker::new());
     let inbox = configure(open(folder.path()).await?, &broker);
@@ -130,6 +128,8 @@ async fn main() -> Result<(), BoxError> {
             broker.clear_log();
         }
     });
+    let server = axum::serve(listener, metrics).with_graceful_shutdown(shutdown_signal());
+    let server = tokio::spawn(server.into_future());
     let stop_server = async {
         shutdown_signal().await;
         // Without a limit, a client that has stalled would hold up the shutdown forever.

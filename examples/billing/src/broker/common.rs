@@ -27,8 +27,8 @@ pub(crate) trait Broker {
         Ok(name.to_owned())
     }
 
-    /// Waits until the inbox should stop.
-    async fn shutdown(&self) {
+    /// Runs the sources' server, if they need one, and returns when the inbox should stop.
+    async fn serve(&self) {
         inbox_runtime::shutdown_signal().await;
     }
 }

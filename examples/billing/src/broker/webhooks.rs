@@ -1,7 +1,6 @@
 //! Runs the example without a broker. The relay posts signed requests, and a 2xx response confirms each one.
 
 use std::cell::Cell;
-use std::io;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
@@ -17,7 +16,6 @@ use inbox_runtime::brokers::{PublishError, Publisher};
 use inbox_runtime::{BoxError, Envelope, Place, SourceConfig, shutdown_signal};
 use sha2::Sha256;
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
 
 use super::common::{Broker, Builder, works};
 use crate::environment;
@@ -26,7 +24,7 @@ const TYPE_HEADER: &str = "webhook-type";
 
 #[derive(Default)]
 pub(super) struct OnWebhooks {
-    server: Cell<Option<JoinHandle<io::Result<()>>>>,
+    server: Cell<Option<(TcpListener, Router)>>,
 }
 
 #[async_trait(?Send)]
@@ -46,8 +44,7 @@ impl Broker for OnWebhooks {
         let listener = TcpListener::bind(&address)
             .await
             .map_err(|error| format!("WEBHOOK_ADDRESS: cannot listen at `{address}`: {error}"))?;
-        let server = axum::serve(listener, router).with_graceful_shutdown(shutdown_signal());
-        self.server.set(Some(tokio::spawn(server.into_future())));
+        self.server.set(Some((listener, router)));
         Ok(inbox)
     }
 
@@ -64,9 +61,13 @@ impl Broker for OnWebhooks {
     }
 
     /// The server stops first, so that the inbox can still process its last requests.
-    async fn shutdown(&self) {
+    async fn serve(&self) {
+        let server = self.server.take().map(|(listener, router)| {
+            let server = axum::serve(listener, router).with_graceful_shutdown(shutdown_signal());
+            tokio::spawn(server.into_future())
+        });
         shutdown_signal().await;
-        if let Some(server) = self.server.take() {
+        if let Some(server) = server {
             // Without a limit, a client that has stalled would hold up the shutdown forever.
             let _ = tokio::time::timeout(Duration::from_secs(5), server).await;
         }
