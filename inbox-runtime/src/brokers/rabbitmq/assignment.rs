@@ -157,7 +157,7 @@ impl Shared {
         }
     }
 
-    /// Hands the queue over. As after a kill, the server requeues the buffered deliveries before it activates a standby.
+    /// Hands the queue over. As after a kill, the server requeues the buffered deliveries before a standby gets any.
     async fn close_if_drained(&self) {
         if self.is_draining.load(Ordering::SeqCst) && lock(&self.unsettled).is_empty() {
             self.close("the consumer has stopped").await;
