@@ -24,7 +24,7 @@ use crate::counts::Counts;
 use crate::database::SoakDatabase;
 use crate::fleet::Fleet;
 use crate::services::{ACCOUNTS, Service};
-use crate::verdict::Verdict;
+use crate::verdict::{Verdict, WAS_KILLED};
 
 const SERVICES: [Service; 3] = [Service::Orders, Service::Billing, Service::Receipts];
 
@@ -125,6 +125,15 @@ impl<Db: SoakDatabase> Chain<Db> {
             );
             verdict.chained += orders.len();
         }
+        // These rows block their ordering keys, and explain why the later orders of an account are missing.
+        for (service, sandbox) in SERVICES.iter().zip(&self.sandboxes) {
+            let stuck = "SELECT concat('a dead letter: ', failure) FROM inbox_dead_letters WHERE status = 'open' \
+                UNION ALL SELECT concat('an unsent message: ', failure) FROM inbox_outbox \
+                WHERE status <> 'sent' AND failure IS NOT NULL";
+            for row in sandbox.texts(stuck).await {
+                verdict.wrong.push(format!("{service:?} has {row}"));
+            }
+        }
         if verdict.chained == 0 {
             verdict
                 .wrong
@@ -139,6 +148,7 @@ impl<Db: SoakDatabase> Chain<Db> {
     async fn until_done(&self) {
         let (mut last, mut time_limit) = (Vec::new(), TimeLimit::new(LIMIT));
         while time_limit.has_time_left() {
+            self.replay_killed().await;
             let rows = join_all(self.sandboxes.iter().map(Sandbox::ledger_total)).await;
             // Messages that were sent but not recorded are sent again, and must have no effect.
             let unsent = "SELECT count(*) FROM inbox_outbox WHERE status <> 'sent'";
@@ -155,6 +165,23 @@ impl<Db: SoakDatabase> Chain<Db> {
                 (last, time_limit) = (rows, TimeLimit::new(LIMIT));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// Replays each message that was in flight during so many kills that it was dead-lettered, and blocks its key.
+    async fn replay_killed(&self) {
+        let killed = format!(
+            "SELECT concat(id, '') FROM inbox_dead_letters WHERE status = 'open' AND {WAS_KILLED}"
+        );
+        for (service, sandbox) in SERVICES.iter().zip(&self.sandboxes) {
+            for id in sandbox.texts(&killed).await {
+                eprintln!(
+                    "{service:?}: replaying the dead letter {id}, which was killed too often"
+                );
+                let id: i64 = id.parse().expect("no number");
+                let letters = sandbox.admin().await.dead_letters();
+                letters.replay(id).await.expect("no replay");
+            }
         }
     }
 

@@ -21,6 +21,9 @@ const OLD: &str = "old";
 /// being in flight during several kills looks the same as causing them.
 const KILLED: &str = "killed too often";
 
+/// The condition for such a dead letter.
+pub(crate) const WAS_KILLED: &str = "failure LIKE '%the process died%'";
+
 /// The violations and totals of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Verdict {
@@ -296,7 +299,7 @@ async fn claims<Db: SoakDatabase>(sandbox: &Sandbox<Db>) -> HashSet<Key> {
 async fn dead_letters<Db: SoakDatabase>(sandbox: &Sandbox<Db>) -> Vec<(Key, String)> {
     let sql = format!(
         "SELECT concat(COALESCE(consumer_name, ''), '|', COALESCE(message_id, ''), '|', \
-         CASE WHEN failure LIKE '%the process died%' THEN '{KILLED}' ELSE reason END, '|', {}) \
+         CASE WHEN {WAS_KILLED} THEN '{KILLED}' ELSE reason END, '|', {}) \
          FROM inbox_dead_letters WHERE status IN ('open', 'discarded')",
         Db::PAYLOAD_AS_TEXT
     );
