@@ -362,8 +362,10 @@ mod rabbitmq {
         publish(&queue, 2..=*BACKLOG.end()).await;
         service.resume("audit").await;
         sleep(HEAD_START).await;
+        publish(&queue, 41..=41).await;
+        sleep(HEAD_START).await;
         service.runs.pass(1);
-        service.assert_in_order(BACKLOG).await;
+        service.assert_in_order(1..=41).await;
         stop_all(replicas).await;
     }
 
