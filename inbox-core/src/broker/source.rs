@@ -41,7 +41,7 @@ use crate::message::{Envelope, Place};
 ///
 /// **Report delivery limits.** A broker's delivery count also increases when a connection drops, so it is never
 /// compared with `max_attempts`. The inbox uses the count and the [`redelivered`](Delivery::redelivered) flag to
-/// detect messages that may have crashed or failed before. Each restart uses up a delivery of every prefetched message,
+/// detect messages that may have crashed or failed before. Each restart uses up deliveries of every prefetched message,
 /// so a limit is not safe merely because it exceeds `max_attempts`. In [`inspect`](Self::inspect), report any limit at
 /// which a message would be dropped as a problem. If the broker moves the message to a dead-letter queue instead, warn
 /// of a limit below 100.

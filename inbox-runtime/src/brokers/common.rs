@@ -63,7 +63,7 @@ pub(super) const SAFE_DELIVERY_LIMIT: u32 = 100;
 /// Warns of a limit below [`SAFE_DELIVERY_LIMIT`]. `setting` names the limit and its value, and `how` ends the advice.
 pub(super) fn low_limit_warning(setting: &str, how: &str) -> String {
     format!(
-        "{setting}, and each restart uses up a delivery of every prefetched message, so healthy messages can reach the \
+        "{setting}, and each restart uses up deliveries of every prefetched message, so healthy messages can reach the \
          broker's dead-letter queue; keep its alarm, and raise the limit to {SAFE_DELIVERY_LIMIT} or more {how}"
     )
 }

@@ -11,10 +11,10 @@ use crate::wording::out_of_range;
 ///
 /// Pass them to [`InboxBuilder::retry`](crate::InboxBuilder::retry).
 ///
-/// The first five delays equal the [first delay](Self::first_delay). After that, a delay is about a quarter of the time
-/// that the message has spent failing, up to the [maximum](Self::max_delay). So after a two-minute outage, messages run
-/// again within about 30 seconds. Jitter adds up to 25% to each delay, so that messages that failed together are not
-/// retried together.
+/// The first five delays equal the [first delay](Self::first_delay). After that, each failed attempt makes the delay
+/// a quarter longer, up to the [maximum](Self::max_delay). A delay is then about a quarter of all earlier ones
+/// together, so after a two-minute outage, messages run again within about 30 seconds. Jitter adds up to 25% to each
+/// delay, so that messages that failed together are not retried together.
 ///
 /// # Examples
 ///

@@ -193,7 +193,7 @@ impl ConsumerInfo {
         // No limit is safe, because JetStream has no dead-letter queue, and the backlog omits such a message.
         if let Some(limit) = positive(&consumer["max_deliver"]) {
             wrong(format!(
-                "delivers a message at most {limit} times, and each restart uses up a delivery of every prefetched \
+                "delivers a message at most {limit} times, and each restart uses up deliveries of every prefetched \
                  message, so healthy messages could stay unprocessed for good; edit the consumer: set `max_deliver` \
                  to -1, and remove any `backoff`"
             ));

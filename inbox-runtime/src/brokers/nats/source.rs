@@ -88,7 +88,7 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// - A [declared](Self::declare) consumer matches its declaration.
 /// - The inbox's retention is longer than the stream's `max_age`, or than a declared
 ///   [redelivery window](crate::SourceConfig::redelivery_window).
-/// - `max_deliver` is unlimited. Each restart uses up a delivery of every prefetched message, and a message that
+/// - `max_deliver` is unlimited. Each restart uses up deliveries of every prefetched message, and a message that
 ///   reaches a limit is neither redelivered nor dead-lettered.
 ///
 /// If `STREAM.INFO` is denied, the stream is not checked, and you must declare the redelivery window. The source cannot

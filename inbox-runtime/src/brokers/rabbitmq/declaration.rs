@@ -179,7 +179,7 @@ impl Declaration {
     /// This requires a [`dead_letter_exchange`](Self::dead_letter_exchange), because RabbitMQ would otherwise drop the
     /// message. RabbitMQ 4 defaults to 20.
     ///
-    /// Each restart, crash or lost connection uses up a delivery of every prefetched message, so a limit below 100 gets
+    /// Each restart, crash or lost connection uses up deliveries of every prefetched message, so a limit below 100 gets
     /// a warning. One below the handlers' `max_attempts` is rejected. The limit of an existing queue cannot be raised.
     ///
     /// # Examples

@@ -73,7 +73,8 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// On a queue with `x-single-active-consumer`, that would let the next consumer overtake the running handlers. The
 /// source therefore stays subscribed until all of its deliveries are settled, and the whole queue waits for the slowest
 /// inline handler. On a quorum queue, such a stop uses up two deliveries of a prefetched message. A queue whose
-/// settings the source [cannot read](Self#queue-checks) is treated in the same way.
+/// settings the source [cannot read](Self#queue-checks) is treated in the same way. If that queue has other active
+/// consumers, the stopping one still takes its share of new messages, which wait too.
 ///
 /// # Queue checks
 ///
@@ -98,7 +99,7 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// to the headers `amqp-user-id` and `x-inbox-cc`.
 ///
 /// If the queue's arguments include a dead letter exchange, the source makes no copies and lets RabbitMQ dead-letter
-/// the message. Each restart uses up a delivery of every prefetched message, so the source then warns of a limit below
+/// the message. Each restart uses up deliveries of every prefetched message, so the source then warns of a limit below
 /// 100. Keep an alarm on the queue behind that exchange. A message that was dead-lettered and moved back (`x-death`)
 /// counts as redelivered.
 ///

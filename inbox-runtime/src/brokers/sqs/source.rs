@@ -96,7 +96,7 @@ const MAX_RECEIVES: u32 = 5;
 ///   inbox assumes the maximum of 14 days for it.
 /// - `maxReceiveCount` is greater than 5, or greater than the handlers' `max_attempts` if that is lower.
 ///
-/// A `maxReceiveCount` below 100 gets a warning. Each restart uses up a receive of every prefetched message, so a few
+/// A `maxReceiveCount` below 100 gets a warning. Each restart uses up receives of every prefetched message, so a few
 /// deploys can move healthy messages to the queue's dead-letter queue. Keep an alarm on that queue.
 ///
 /// Without `sqs:GetQueueAttributes` on the source's own queue, you must declare the
