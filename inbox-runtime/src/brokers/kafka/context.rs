@@ -1,18 +1,23 @@
-//! librdkafka's callbacks for logs, errors, tokens and rebalances.
+//! Polls a client, and has librdkafka's callbacks for logs, errors, tokens and rebalances.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use rdkafka::TopicPartitionList;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, RebalanceProtocol};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::message::BorrowedMessage;
 use rdkafka::types::RDKafkaRespErr;
 
 use super::token::Token;
 use crate::brokers::common::lock;
 use crate::log_limit::log_limited;
+
+/// The limit for one call of [`events`], so that a flood of them cannot keep a thread from its other work.
+const MAX_EVENTS: usize = 500;
 
 pub(super) type Client = BaseConsumer<Context>;
 
@@ -21,12 +26,22 @@ pub(super) struct Context {
     rebalances: Mutex<Vec<Rebalance>>,
     is_closing: AtomicBool,
     token: Option<Token>,
+    /// Set by each callback whose event a poll does not return. Such a poll looks as if the queue were empty.
+    has_served: AtomicBool,
     /// Set when the client resets an offset that is out of range.
     pub(super) was_reset: AtomicBool,
     /// Set after an error that a new client with the current endpoint might avoid.
     pub(super) is_stale: Arc<AtomicBool>,
     /// Why a connection failed. Requests report only that they timed out.
     pub(super) connection_error: Arc<Mutex<Option<String>>>,
+}
+
+/// An entry of the client's queue.
+pub(super) enum Event<'c> {
+    Record(BorrowedMessage<'c>),
+    Error(KafkaError),
+    /// A callback has served it, for example a log line or a rebalance.
+    Served,
 }
 
 /// librdkafka waits until each rebalance is completed with [`assign`] or [`unassign`].
@@ -43,6 +58,10 @@ impl Context {
             token,
             ..Self::default()
         }
+    }
+
+    fn record_served(&self) {
+        self.has_served.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn take_rebalances(&self) -> Vec<Rebalance> {
@@ -70,12 +89,14 @@ impl ClientContext for Context {
         &self,
         _: Option<&str>,
     ) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        self.record_served();
         let token = self.token.as_ref().map(Token::latest);
         Ok(token.ok_or("the endpoint has no token: set one with `Endpoint::token`")?)
     }
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
         use RDKafkaLogLevel::{Debug, Info, Notice};
+        self.record_served();
         // librdkafka has no other event for a reset.
         if facility == "OFFSET" {
             self.was_reset.store(true, Ordering::Relaxed);
@@ -104,6 +125,7 @@ impl ClientContext for Context {
     }
 
     fn stats_raw(&self, statistics: &[u8]) {
+        self.record_served();
         tracing::debug!(statistics = %String::from_utf8_lossy(statistics), "librdkafka");
     }
 }
@@ -111,6 +133,7 @@ impl ClientContext for Context {
 impl ConsumerContext for Context {
     /// Only queues the rebalance, so that the poller can keep polling while handlers finish.
     fn rebalance(&self, client: &Client, what: RDKafkaRespErr, list: &mut TopicPartitionList) {
+        self.record_served();
         let rebalance = match what {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Rebalance::Assigned,
             _ if client.assignment_lost() => Rebalance::Lost,
@@ -121,6 +144,22 @@ impl ConsumerContext for Context {
             self.close(client);
         }
     }
+
+    fn commit_callback(&self, _: KafkaResult<()>, _: &TopicPartitionList) {
+        self.record_served();
+    }
+}
+
+/// Polls without waiting, until the queue is empty or [`MAX_EVENTS`] is reached.
+pub(super) fn events(client: &Client) -> impl Iterator<Item = Event<'_>> {
+    let has_served = &client.context().has_served;
+    let poll = || match client.poll(Duration::ZERO) {
+        Some(Ok(record)) => Some(Event::Record(record)),
+        Some(Err(error)) => Some(Event::Error(error)),
+        None if has_served.swap(false, Ordering::Relaxed) => Some(Event::Served),
+        None => None,
+    };
+    std::iter::from_fn(poll).take(MAX_EVENTS)
 }
 
 pub(super) fn assign(client: &Client, partitions: &TopicPartitionList) -> KafkaResult<()> {
@@ -137,5 +176,24 @@ pub(super) fn unassign(client: &Client, partitions: &TopicPartitionList) {
     };
     if let Err(error) = done {
         log_limited!(warn, (), %error, "cannot unassign the partitions");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::config::ClientConfig;
+
+    use super::*;
+
+    #[test]
+    fn events_end_even_if_they_arrive_faster_than_they_are_served() {
+        let client: Client = ClientConfig::new()
+            .set("statistics.interval.ms", "1")
+            .create_with_context(Context::default())
+            .unwrap();
+        let pause = |_: &Event<'_>| std::thread::sleep(Duration::from_millis(3));
+        std::thread::sleep(Duration::from_millis(100));
+        let served = events(&client).inspect(pause).take(MAX_EVENTS + 1).count();
+        assert!(served <= MAX_EVENTS);
     }
 }

@@ -16,7 +16,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use tokio::sync::oneshot;
 
 use super::broker::{brokers, consumer};
-use super::context::Client;
+use super::context::{Client, events};
 use super::gap::deleted;
 use super::member::check_topic;
 use super::message::timestamp;
@@ -24,9 +24,8 @@ use super::token::Token;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How often and for how long an idle client is polled, which renews its token and drains its log.
+/// How often an idle client is polled, which renews its token and drains its log.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const POLL_TIME: Duration = Duration::from_millis(5);
 
 type Request = Box<dyn FnOnce(&Group) + Send>;
 
@@ -57,7 +56,7 @@ impl Observer {
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
-                while group.client.poll(POLL_TIME).is_some() {}
+                events(&group.client).for_each(drop);
             }
         };
         std::thread::Builder::new()

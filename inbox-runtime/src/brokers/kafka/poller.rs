@@ -9,7 +9,7 @@ use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::committer::Committer;
-use super::context::{Rebalance, assign, unassign};
+use super::context::{Event, Rebalance, assign, events, unassign};
 use super::fetcher::Fetcher;
 use super::gap;
 use super::member::{Member, Options};
@@ -92,25 +92,21 @@ impl Poller {
         std::thread::park_timeout(if is_pending { SHORT_TICK } else { TICK });
     }
 
-    /// Drains the client's queue. Returns `true` if it was not empty.
+    /// Serves the client's queue. Returns `true` if it was not empty.
+    ///
+    /// The client wakes this thread only when its queue stops being empty. After an outage, records would otherwise wait
+    /// for minutes behind the log lines.
     fn poll(&mut self) -> bool {
+        let client = Arc::clone(&self.member.client);
         let mut is_busy = false;
-        // A poll that only served a callback looks empty, so it takes two to be sure.
-        let mut empty_polls = 0;
-        while empty_polls < 2 {
-            if let Some(polled) = self.member.client.poll(Duration::ZERO) {
-                is_busy = true;
-                match polled {
-                    Ok(record) => self.fetcher.buffer(&self.member, &record),
-                    Err(error) => self.fetcher.on_error(&self.member, error),
-                }
-            } else {
-                empty_polls += 1;
-                gap::check(&self.member);
+        for event in events(&client) {
+            is_busy = true;
+            match event {
+                Event::Record(record) => self.fetcher.buffer(&self.member, &record),
+                Event::Error(error) => self.fetcher.on_error(&self.member, error),
+                Event::Served => gap::check(&self.member),
             }
-            for rebalance in self.member.client.context().take_rebalances() {
-                is_busy = true;
-                empty_polls = 0;
+            for rebalance in client.context().take_rebalances() {
                 match rebalance {
                     Rebalance::Assigned(partitions) => self.on_assigned(&partitions),
                     Rebalance::Revoked(partitions) => self.on_revoked(partitions),

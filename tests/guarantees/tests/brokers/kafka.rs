@@ -284,6 +284,26 @@ async fn never_more_than_the_prefetch_is_delivered_and_unsettled() {
     assert_eq!(sandbox.ledger_total().await, 30);
 }
 
+/// A poll serves these events without returning them. While no broker is up, the client logs about 20 lines a second.
+#[tokio::test(flavor = "multi_thread")]
+async fn records_and_commits_do_not_wait_behind_log_lines_or_statistics() {
+    for (setting, value) in [("debug", "all"), ("statistics.interval.ms", "1")] {
+        let sandbox = Postgres::fresh(5).await;
+        let topic = TestTopic::new(1).await;
+        // Each empty fetch logs several lines.
+        let source = topic.source().set("fetch.wait.max.ms", "5");
+        let (builder, _) = inbox(&sandbox, &Runs::new(), source.set(setting, value));
+        let running = builder.start().await;
+        for n in 0..3 {
+            publish(&topic, n..n + 1).await;
+            sandbox.until_count(n as i64 + 1, "ledger").await;
+            topic.until_committed().await;
+        }
+        running.stop().await;
+        topic.until_members(0).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_slower_than_the_poll_interval_keeps_its_partition() {
     let sandbox = Postgres::fresh(8).await;
