@@ -151,6 +151,7 @@ configs:
       unix_socket_dir =
       auth_type = trust
       auth_file = /etc/inbox/users
+      admin_users = inbox
       pool_mode = transaction
       default_pool_size = 2
       ignore_startup_parameters = extra_float_digits

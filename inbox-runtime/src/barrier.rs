@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use inbox_core::__internal::StoredId;
 use inbox_core::Envelope;
 use sqlx::{Connection as _, Pool};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, with_timeout};
@@ -25,7 +25,7 @@ use crate::db::{
 };
 use crate::log_limit::log_limited;
 use crate::observe::{AlertDetail, AlertKind, Alerts};
-use crate::task::spawn;
+use crate::task::{spawn, timeout};
 use crate::wording::list;
 
 /// A wait this long raises an alert, and may mean that the server is no longer the primary.
@@ -64,6 +64,8 @@ pub(crate) struct Barrier<Db: InboxDatabase> {
     abort: CancellationToken,
     /// The tickets since the last poll. `Some` while the task that polls is running.
     arrivals: Mutex<Option<Vec<Ticket>>>,
+    /// Notified after each successful poll.
+    polled: Notify,
 }
 
 /// One caller's wait. Dropping it tells the caller that its commits may be lost.
@@ -93,6 +95,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
             alerts,
             abort,
             arrivals: Mutex::default(),
+            polled: Notify::new(),
         })
     }
 
@@ -126,6 +129,13 @@ impl<Db: InboxDatabase> Barrier<Db> {
         let waiting = tokio::time::timeout(limit, self.enter(records, Some(server)));
         let waited = self.abort.run_until_cancelled(waiting).await;
         matches!(waited, Some(Ok(Ok(()))))
+    }
+
+    /// Returns once the standbys could not be read for `limit`, as when a pooler pauses. Cancel safe.
+    ///
+    /// They are read only while something [waits for them](Self::is_replicated).
+    pub(crate) async fn stalled(&self, limit: Duration) {
+        while timeout(limit, self.polled.notified()).await.is_ok() {}
     }
 
     /// Runs until `stop`. Without this, an idle inbox would keep polling a former primary, and raise no alert.
@@ -209,6 +219,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
         let mut conn = ConnectionGuard::acquire(&self.pool).await?;
         let replication = Db::replication(&mut conn.conn, self.session_config.statements()).await?;
         conn.done();
+        self.polled.notify_waiters();
         Ok(replication)
     }
 

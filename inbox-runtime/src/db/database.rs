@@ -332,7 +332,9 @@ pub(crate) trait Replicating: Sessions {
         ready(Ok(Server::NONE))
     }
 
-    /// Makes every visible commit durable by the server's own rules, on a connection without a transaction.
+    /// Makes every visible commit durable by the server's own rules.
+    ///
+    /// Behind a pooler, the caller begins and commits the transaction. Otherwise, the connection must have none.
     fn flush(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,

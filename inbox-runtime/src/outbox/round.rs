@@ -13,13 +13,13 @@ use super::send::SendReport;
 use super::task::Task;
 use crate::backoff;
 use crate::barrier::Records;
-use crate::connection::{
-    ConnectionGuard, RELEASE_AFTER, STATEMENT_LIMIT, release_at, with_timeout,
-};
+use crate::connection::{Checkout, RELEASE_AFTER, STATEMENT_LIMIT, release_at, with_timeout};
 use crate::context::Context;
 use crate::db::{
     Begin, InboxDatabase, OutboxKind, OutboxMessage, PublishOutcome, Round, Server, Session,
 };
+use crate::log_limit::log_limited;
+use crate::task::timeout;
 
 /// The maximum pause after a round that could not reach the broker. It is short because only one destination may be
 /// down.
@@ -30,6 +30,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(3);
 
 /// A round that has waited this long for standbys starts over, because its transaction holds back vacuum.
 const MAX_WAIT: Duration = Duration::from_mins(1);
+
+/// Behind a pooler, how long a round at least waits for a second connection. See [`Task::second_connection_limit`].
+const MIN_CONNECTION_LIMIT: Duration = Duration::from_secs(2);
 
 impl<Db: InboxDatabase> Task<'_, Db> {
     /// Returns how long to pause.
@@ -45,9 +48,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         match with_timeout(STATEMENT_LIMIT, "locking the outbox", locking).await {
             // Another relay holds the lock, and may not have seen the latest messages.
             Err(error) if Db::classify(&error) == ErrorClass::Transient => {
-                with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
-                self.keep(session);
-                return Ok(backoff::conflict(1));
+                return self.give_up(session).await;
             }
             locked => locked?,
         }
@@ -67,7 +68,18 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let taken = messages.len();
         // A local message stays in the database, so a crash cannot lose its cause and keep its delivery.
         if Db::HAS_BARRIER && messages.iter().any(|it| !it.is_local) {
-            wait_until_durable(self.cx, &mut session).await?;
+            let limit = self.second_connection_limit();
+            let waited = wait_until_durable(self.cx, &mut session, limit).await?;
+            self.connection_wait = waited.unwrap_or(limit);
+            if waited.is_none() {
+                log_limited!(
+                    warn,
+                    (),
+                    waited = ?limit,
+                    "the relay got no second connection, because the pooler is paused or busy; trying again"
+                );
+                return self.give_up(session).await;
+            }
         }
         let sent = self.send(&mut session, &mut round, messages).await?;
         let has_advanced = self.end(session, &round, &sent).await?;
@@ -81,6 +93,24 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         self.has_pending = has_more;
         self.has_due = has_advanced || (self.has_due && has_more);
         Ok(self.pause_after(&round, &sent))
+    }
+
+    /// Returns how long a round may wait for a second connection, while its own transaction is open.
+    ///
+    /// PgBouncer's PAUSE starts no transaction until all have ended, and holds back the whole application meanwhile. A
+    /// pooler that is only slow looks the same, so the limit grows with the previous wait.
+    fn second_connection_limit(&self) -> Duration {
+        match Db::is_behind_pooler(self.cx.session_config.statements()) {
+            true => (self.connection_wait * 2).clamp(MIN_CONNECTION_LIMIT, STATEMENT_LIMIT),
+            false => Duration::MAX,
+        }
+    }
+
+    /// Ends a round that has sent nothing. Returns how long to pause.
+    async fn give_up(&mut self, mut session: Session<Db>) -> sqlx::Result<Duration> {
+        with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
+        self.keep(session);
+        Ok(backoff::conflict(1))
     }
 
     async fn take(
@@ -282,11 +312,14 @@ impl<Db: InboxDatabase> Task<'_, Db> {
 ///
 /// Any transaction can publish, even one that commits asynchronously, so this always flushes. A commit on the round's
 /// own session would release the lock. That session outlives the flush, which proves that no crash came in between.
+///
+/// Returns how long it waited for a second connection, or `None` if it gave up because that took longer than `limit`.
 async fn wait_until_durable<Db: InboxDatabase>(
     cx: &Context<Db>,
     session: &mut Session<Db>,
-) -> sqlx::Result<()> {
-    let mut barrier = pin!(pass_barrier(cx));
+    limit: Duration,
+) -> sqlx::Result<Option<Duration>> {
+    let mut barrier = pin!(pass_barrier(cx, limit));
     loop {
         // A process records its standbys before it publishes, so this covers every row that the round has read.
         let recorded = with_timeout(
@@ -303,28 +336,53 @@ async fn wait_until_durable<Db: InboxDatabase>(
             session.read_server(),
         )
         .await?;
-        if let Ok(passed) = passed {
-            if passed? == Some(own) {
-                return Ok(());
+        let Ok(passed) = passed else {
+            continue;
+        };
+        return match passed? {
+            BarrierOutcome::Durable { server, waited } if server == own => Ok(Some(waited)),
+            BarrierOutcome::NoConnection => Ok(None),
+            _ => {
+                Err(io::Error::other("the server has changed, or its standbys are missing").into())
             }
-            return Err(
-                io::Error::other("the server has changed, or its standbys are missing").into(),
-            );
-        }
+        };
     }
 }
 
-/// Returns the server on which everything that was visible is now durable, or `None` if that is not certain.
-async fn pass_barrier<Db: InboxDatabase>(cx: &Context<Db>) -> sqlx::Result<Option<Server>> {
-    let mut conn = ConnectionGuard::acquire(&cx.pool).await?;
-    let flushing = Db::flush(&mut conn.conn, cx.session_config.statements());
+enum BarrierOutcome {
+    /// Everything that was visible is now durable on `server`. The flush had `waited` for its connection.
+    Durable {
+        server: Server,
+        waited: Duration,
+    },
+    /// The standbys have not confirmed it.
+    Unconfirmed,
+    NoConnection,
+}
+
+/// `limit` applies to the start of the flush, and to each poll of the standbys. It never cancels the commit.
+async fn pass_barrier<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    limit: Duration,
+) -> sqlx::Result<BarrierOutcome> {
+    let (statements, began) = (cx.session_config.statements(), Instant::now());
+    // This includes the pool, whose test of a connection also waits for the pooler.
+    let Ok(conn) = timeout(limit, Checkout::new(&cx.pool, statements)).await else {
+        return Ok(BarrierOutcome::NoConnection);
+    };
+    let (mut conn, waited) = (conn?, began.elapsed());
+    let flushing = async move {
+        let server = Db::flush(conn.get(), statements).await?;
+        conn.finish().await.and(Ok(server))
+    };
     let server = with_timeout(cx.settings.commit_timeout, "COMMIT", flushing)
         .await
         .inspect_err(|_| cx.session_config.set_stalled_commit(true))?;
-    conn.done();
-    let is_replicated = cx
-        .barrier
-        .is_replicated(Records::All, server, MAX_WAIT)
-        .await;
-    Ok(is_replicated.then_some(server))
+    Ok(tokio::select! {
+        is_replicated = cx.barrier.is_replicated(Records::All, server, MAX_WAIT) => match is_replicated {
+            true => BarrierOutcome::Durable { server, waited },
+            false => BarrierOutcome::Unconfirmed,
+        },
+        () = cx.barrier.stalled(limit) => BarrierOutcome::NoConnection,
+    })
 }

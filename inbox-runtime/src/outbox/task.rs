@@ -107,6 +107,8 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) has_sent_all: bool,
     /// Rounds that could not reach the broker, since a message was last sent.
     pub(super) outages: u32,
+    /// How long the last round that passed the barrier, or gave up there, waited for a second connection.
+    pub(super) connection_wait: Duration,
 }
 
 impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
@@ -143,6 +145,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             has_due: false,
             has_sent_all: true,
             outages: 0,
+            connection_wait: Duration::ZERO,
         }
     }
 

@@ -65,10 +65,11 @@ impl Replicating for Postgres {
 
     async fn flush(conn: &mut PgConnection, statements: &Statements) -> sqlx::Result<Server> {
         let level = text(&*statements.synchronous_commit).to_string();
-        let flush = format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL synchronous_commit = {level}; {WRITE_WAL}; \
-             {IDENTIFY}; COMMIT"
-        );
+        let writing = format!("SET LOCAL synchronous_commit = {level}; {WRITE_WAL}; {IDENTIFY}");
+        let flush = match statements.behind_pooler {
+            true => format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {writing}"),
+            false => format!("BEGIN ISOLATION LEVEL READ COMMITTED; {writing}; COMMIT"),
+        };
         one_row::<Self>(conn, flush).await?.integer(0).map(Server)
     }
 

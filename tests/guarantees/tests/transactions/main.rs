@@ -23,6 +23,8 @@ mod middleware;
 #[cfg(feature = "servers")]
 mod pooler;
 #[cfg(feature = "servers")]
+mod pooler_pause;
+#[cfg(feature = "servers")]
 mod read_only;
 #[cfg(feature = "servers")]
 mod repositories;
