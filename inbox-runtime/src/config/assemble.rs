@@ -65,18 +65,17 @@ pub(super) fn assemble<Db: InboxDatabase>(
         .iter()
         .filter(|it| it.hooks.dead_letter.is_some());
     let hooked = Vec::from_iter(hooked.map(|it| it.spec.consumer));
-    // A handler's workers depend on the other handlers, which are about to be moved out.
-    let workers = Vec::from_iter(config.specs().map(|spec| config.workers_of(spec.consumer)));
-    let candidates = std::mem::take(&mut config.handlers)
-        .into_iter()
-        .zip(workers);
-    let subscribers = candidates
-        .enumerate()
-        .map(|(number, (candidate, workers))| {
-            register(
-                &config, &consumers, &hooked, &alerts, number, candidate, workers,
-            )
-        });
+    // A consumer's workers depend on the other handlers, which are about to be moved out.
+    let shares = Vec::from_iter(consumers.iter().map(|name| {
+        let workers = config.workers_of(name);
+        (workers, Arc::new(Semaphore::new(workers)))
+    }));
+    let candidates = std::mem::take(&mut config.handlers).into_iter();
+    let subscribers = candidates.enumerate().map(|(number, candidate)| {
+        register(
+            &config, &consumers, &hooked, &alerts, number, candidate, &shares,
+        )
+    });
     let subscribers: Vec<_> = subscribers.collect::<Option<_>>()?;
     let handlers = Vec::from_iter(subscribers.iter().map(|it| Arc::clone(&it.handler)));
     let route_of = |(name, source)| route(&config, name, source, &subscribers, &alerts);
@@ -283,7 +282,7 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
         let calls = config.max_calls(specs());
         LaneBacklog {
             subscriptions: subscriptions(config, consumer),
-            is_stored: specs().any(|spec| spec.is_stored()),
+            is_stored: config.is_stored(consumer),
             capacity: match has_ordinary {
                 true => ordinary..=ordinary.saturating_add(calls),
                 false => calls..=calls,
@@ -304,15 +303,16 @@ fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue
     };
     let (limits, calls): (Vec<_>, Vec<_>) = config.consumers().into_iter().map(limits_of).unzip();
     let queue = Queue::new(workers, &limits, &calls);
-    // Slow stored consumers must leave a worker for the inline ones, whose messages are still unacknowledged.
-    if workers > 1 && lanes.iter().any(|lane| !lane.is_stored) {
+    let stored_workers = config.stored_workers();
+    if stored_workers < workers {
         let stored = (0..lanes.len()).filter(|lane| lanes[*lane].is_stored);
-        queue.limit_together(stored.collect(), workers - 1);
+        queue.limit_together(stored.collect(), stored_workers);
     }
     queue
 }
 
-/// `hooked` lists the consumers that have a dead-letter hook.
+/// `hooked` lists the consumers that have a dead-letter hook. `shares` has the limit on workers for each of the
+/// `consumers`, and as many permits.
 fn register<Db: InboxDatabase>(
     config: &Config<Db>,
     consumers: &[&str],
@@ -320,9 +320,11 @@ fn register<Db: InboxDatabase>(
     alerts: &Alerts,
     number: usize,
     candidate: Candidate<Db>,
-    workers: usize,
+    shares: &[(usize, Arc<Semaphore>)],
 ) -> Option<Arc<Subscriber<Db>>> {
     let (spec, settings) = (candidate.spec, &config.settings);
+    let lane = consumers.iter().position(|name| *name == spec.consumer)?;
+    let (workers, share) = shares.get(lane)?.clone();
     let begin = |lock_timeout| Begin {
         isolation: spec.isolation,
         lock_timeout,
@@ -362,13 +364,13 @@ fn register<Db: InboxDatabase>(
             })
             .collect(),
         turnstiles: Turnstiles::default(),
-        session_share: (workers < config.concurrency()).then(|| Semaphore::new(workers)),
+        session_share: (workers < config.concurrency()).then_some(share),
         sharing: Sharing::new(spec.messages_per_transaction.unwrap_or(1)),
         counters: Arc::new(counters),
     });
     Some(Arc::new(Subscriber {
         number,
-        lane: consumers.iter().position(|name| *name == spec.consumer)?,
+        lane,
         makes_calls: calls.is_some(),
         missing_key_warning: Once::new(),
         handler,

@@ -455,7 +455,11 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Limits how many workers one consumer can occupy, from 1 to the [concurrency](Self::concurrency).
     ///
     /// If there are several consumers, each defaults to all workers but one, so that a slow consumer cannot stall the
-    /// others. All stored consumers together also leave one worker for the inline consumers.
+    /// others. All stored consumers together also leave one worker for the inline consumers, including those of local
+    /// messages. If there is such a consumer and several stored ones, each stored one therefore defaults to all workers
+    /// but two. The default is at least 1, so leaving a worker takes a concurrency of 2, or of 3 in that case.
+    ///
+    /// A limit that you set replaces the default, but the stored consumers together still leave their one worker.
     ///
     /// Inline consumers of the same source share its [prefetch](Self::prefetch), so a fast one can get at most that
     /// many messages ahead of the slowest.

@@ -233,10 +233,29 @@ impl<Db: InboxDatabase> Config<Db> {
         names.into_iter().collect()
     }
 
-    /// Defaults to all workers, minus one if there are other consumers.
+    /// Returns `true` if any handler of the consumer is stored.
+    pub(super) fn is_stored(&self, consumer: &str) -> bool {
+        self.specs()
+            .any(|spec| spec.consumer == consumer && spec.is_stored())
+    }
+
+    /// Returns how many workers all stored consumers may use together.
+    ///
+    /// They leave one for the inline consumers, whose messages are still unacknowledged.
+    pub(super) fn stored_workers(&self) -> usize {
+        let has_inline = self.specs().any(|spec| !self.is_stored(spec.consumer));
+        self.concurrency().saturating_sub(has_inline.into()).max(1)
+    }
+
+    /// Defaults to one less than the workers that the consumer shares with others, so that it cannot stall them.
     pub(super) fn workers_of(&self, consumer: &str) -> usize {
-        let has_others = self.specs().any(|spec| spec.consumer != consumer);
-        let by_default = self.concurrency().saturating_sub(has_others.into()).max(1);
+        let others = || self.specs().filter(|spec| spec.consumer != consumer);
+        let shared = match self.is_stored(consumer) && others().any(|spec| spec.is_stored()) {
+            true => self.stored_workers(),
+            false => self.concurrency(),
+        };
+        let has_others = others().next().is_some();
+        let by_default = shared.saturating_sub(has_others.into()).max(1);
         self.consumer_concurrency
             .get(consumer)
             .map_or(by_default, |workers| *workers)

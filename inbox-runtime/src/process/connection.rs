@@ -82,7 +82,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         Ok(())
     }
 
-    /// Makes a worker wait until its handler's share of the sessions has room for the transaction after its steps.
+    /// Makes a worker wait until its consumer's share of the sessions has room for the transaction after its steps.
     pub(super) async fn wait_for_share<'s>(
         &mut self,
         share: Option<&'s Semaphore>,

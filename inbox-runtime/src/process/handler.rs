@@ -32,7 +32,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) sharing: Sharing,
     pub(crate) turnstiles: Turnstiles,
     /// Applies the consumer's concurrency to the transactions after steps, for which the queue counts only calls.
-    pub(crate) session_share: Option<tokio::sync::Semaphore>,
+    /// All handlers of the consumer share it.
+    pub(crate) session_share: Option<Arc<tokio::sync::Semaphore>>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) subscriptions: Vec<SubscriptionCounter>,
 }

@@ -52,7 +52,7 @@ async fn continue_with_steps<Db: InboxDatabase>(
 ) -> Result<Finished, Abort<Db>> {
     let suspended = run_steps(conn, group, session).boxed().await?;
     let _share = conn
-        .wait_for_share(group.handler.session_share.as_ref())
+        .wait_for_share(group.handler.session_share.as_deref())
         .await;
     let session = after_steps::claim(conn, group).await?;
     if group.has_no_claim() {

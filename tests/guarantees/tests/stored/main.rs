@@ -43,6 +43,8 @@ mod routing;
 mod setup;
 #[cfg(feature = "servers")]
 mod waking;
+#[cfg(feature = "servers")]
+mod workers;
 
 #[cfg(feature = "servers")]
 mod slow {
