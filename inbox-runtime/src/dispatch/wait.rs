@@ -10,7 +10,8 @@ use crate::process::{Cause, DEFAULT_MAX_ATTEMPTS, Fault};
 /// The maximum delay for which an HTTP request is kept waiting.
 const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
 
-/// A failed message with a longer delay is parked, because an operator cannot see or retry it at its source.
+/// A failed message with a longer delay is parked. At its source, an operator cannot see or retry it, and it may count
+/// against a limit of unacknowledged messages, such as JetStream's `max_ack_pending`.
 const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
 
 /// Where a message waits if it is not parked.
@@ -105,9 +106,7 @@ fn prefers_database(cause: Cause, delay: Duration, peer: Peer, max_in_memory: Du
         } if peer == Peer::Sender => {
             chose_delay || attempts >= DEFAULT_MAX_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SOURCE
         }
-        Cause::Failed { chose_delay, .. } => {
-            !chose_delay && delay > MAX_DELAY_AT_SOURCE.max(max_in_memory)
-        }
+        Cause::Failed { .. } => delay > MAX_DELAY_AT_SOURCE.max(max_in_memory),
         // A broker may count a delayed message against its limit of unacknowledged ones.
         Cause::Postponed(Fault::Connection | Fault::Schema | Fault::NotReady | Fault::Deploy) => {
             true
@@ -208,8 +207,9 @@ mod tests {
             (failed(1),             1,   free,      unwritten,  memory(1)),
             (failed(1),             9,   free,      row,        source(9)),
             (failed(1),             1,   free,      identified, parked),
-            (retry_after,           100, counting,  first,      source(100)),
-            (retry_after,           101, counting,  first,      parked),
+            (retry_after,           8,   counting,  first,      source(8)),
+            (retry_after,           9,   counting,  first,      parked),
+            (retry_after,           9,   free,      first,      parked),
 
             (fault(Conflict),       1,   free,      first,      memory(1)),
             (fault(Connection),     1,   free,      first,      memory(1)),

@@ -22,6 +22,7 @@ use super::unreadable::Recovery;
 use super::{assignment, history, message};
 use crate::brokers::common::{IdleConnection, deleted_unread, lock, sole_reader};
 
+/// The inbox parks a message after a few seconds, and asks for more only if `max_delay_in_memory` is raised.
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// How long the inbox waits for a gap or a queue depth. Every server must get its turn within this time.
@@ -52,9 +53,9 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// Workers do not wait for the server to confirm an ack, but a shutdown does. Up to `prefetch` acks can be unconfirmed,
 /// so the server may count twice that many pending messages. An ack that fails is logged, and causes a duplicate.
 ///
-/// When a handler fails, the message is nacked if its retry delay is at most [`max_delay`](Self::max_delay), and parked
-/// otherwise. A message that could not be attempted waits in memory, for example during an outage or while another
-/// process handles a copy.
+/// When a handler fails, the message is nacked if its retry delay is at most 8 seconds. It is parked if the delay is
+/// longer, or once it was delivered five times, because a nacked message counts toward `max_ack_pending`. A message
+/// that could not be attempted waits in memory, for example during an outage or while another process handles a copy.
 ///
 /// The prefetch limits the number of messages in flight. The source keeps extending their `ack_wait`, unless you call
 /// [`without_extension`](Self::without_extension). A handler that hangs is stopped by its own `timeout`.
@@ -108,7 +109,6 @@ pub struct JetStreamSource {
     consumer: ConsumerId,
     declaration: Option<ConsumerDeclaration>,
     is_extended: bool,
-    max_delay: Duration,
     orders_by_subject: bool,
     recovery: Arc<Recovery>,
     /// Whether the source has consumed before, so that a missing consumer has lost its position.
@@ -138,7 +138,6 @@ impl Nats {
             },
             declaration: None,
             is_extended: true,
-            max_delay: MAX_DELAY,
             orders_by_subject: false,
             recovery: Arc::default(),
             was_opened: Arc::default(),
@@ -184,25 +183,6 @@ impl JetStreamSource {
     #[must_use]
     pub const fn without_extension(mut self) -> Self {
         self.is_extended = false;
-        self
-    }
-
-    /// Sets the longest time that the source asks the server to delay a redelivery.
-    ///
-    /// A message with a longer retry delay waits in memory, or is [parked](crate::guide::glossary) in the database.
-    /// Defaults to 1 minute, because delayed messages count toward `max_ack_pending`.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # fn example(broker: inbox_runtime::brokers::nats::Nats) {
-    /// let orders = broker.consumer("ORDERS", "billing").max_delay(Duration::from_secs(300));
-    /// # }
-    /// ```
-    #[must_use]
-    pub const fn max_delay(mut self, delay: Duration) -> Self {
-        self.max_delay = delay;
         self
     }
 
@@ -339,7 +319,7 @@ impl Source for JetStreamSource {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
-            .max_delay(self.max_delay)
+            .max_delay(MAX_DELAY)
             // `max_deliver` is unlimited, but a nacked message still counts toward `max_ack_pending`, and operators
             // cannot see it. With this, only a message's first few failures wait at the server.
             .counts_nacks(true)
@@ -513,10 +493,6 @@ mod tests {
         assert_eq!(capabilities.redelivery_window, None, "not known yet");
         assert!(source().ordered_by_subject().capabilities().orders_by_key);
         let hour = Duration::from_secs(60 * 60);
-        assert_eq!(
-            source().max_delay(hour).capabilities().max_delay,
-            Some(hour)
-        );
         let plain = source().without_extension();
         assert_eq!(plain.capabilities().settle_window, None, "not known yet");
         let declared = plain.declare(ConsumerDeclaration::new().ack_wait(hour));

@@ -65,6 +65,10 @@ async fn charge(
             Duration::from_secs(60 * 60),
             "not today",
         )),
+        limited if limited.starts_with("limited") => Err(HandlerError::retry_after(
+            Duration::from_secs(60),
+            "rate limit exceeded",
+        )),
         _ => Ok(()),
     }
 }
@@ -248,6 +252,25 @@ async fn a_long_delay_is_parked_and_leaves_nothing_unacked() {
     assert_eq!(sandbox.number(parked).await, 1);
     assert_eq!(sandbox.attempts("later-1").await, 1);
     assert_eq!(sandbox.ledger_total().await, 0);
+    assert_eq!(record.nacks(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rate_limited_messages_take_no_place_at_the_server() {
+    const PLACES: usize = 8;
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(json!({ "max_ack_pending": PLACES })).await;
+    for n in 0..PLACES {
+        stream.publish(order(&format!("limited-{n}"))).await;
+    }
+    stream.publish(order("m-1")).await;
+    let (inbox, record) = inbox(&sandbox, &Runs::new(), stream.source());
+    let running = inbox.prefetch(PLACES).start().await;
+    sandbox.until_count(1, "ledger").await;
+    stream.until_all_acked().await;
+    running.stop().await;
+    sandbox.assert_stored_once("m-1").await;
+    assert_eq!(sandbox.count("inbox_messages").await, PLACES as i64);
     assert_eq!(record.nacks(), 0);
 }
 
