@@ -28,7 +28,7 @@ pub(crate) struct Statements {
     pub(super) shared_sql: SharedSql,
     pub(super) rowwise_sql: RowwiseSql,
     pub(super) flavor: Flavor,
-    /// `None` if the messages table lacks the index of due messages.
+    /// `None` if the messages table lacks the index of due messages, or hides it.
     pub(super) due_index_hint: Option<String>,
 }
 
@@ -179,8 +179,13 @@ impl fmt::Display for Flavor {
 /// the hint are needed. Otherwise, the server scans a small table, and waits for each row of an open transaction.
 pub(super) fn delete_by_key(table: &str, indexes: &str, key: &[&str], rows: &[String]) -> String {
     let is_equal = |column| format!("{column} = wanted.wanted_{column}");
+    // There is none if an administrator has hidden the key.
+    let hint = match indexes {
+        "" => String::new(),
+        _ => format!("FORCE INDEX ({indexes})"),
+    };
     format!(
-        "DELETE {table} FROM ({}) AS wanted STRAIGHT_JOIN {table} FORCE INDEX ({indexes}) ON {}",
+        "DELETE {table} FROM ({}) AS wanted STRAIGHT_JOIN {table} {hint} ON {}",
         rows.join(" UNION ALL "),
         Vec::from_iter(key.iter().map(is_equal)).join(" AND "),
     )

@@ -10,7 +10,7 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Flavor, MySqlSql, SQL_FILES, Statements};
 use super::errors::number;
-use super::schema::denied;
+use super::schema::{denied, visible_indexes};
 use super::session::{Xid, set_options};
 use super::settings::PoolSettings;
 use crate::db::database::Replicating;
@@ -96,15 +96,20 @@ async fn due_index_hint(
     let Some(Ok(table)) = MySql::describe(conn, database, name).await? else {
         return Ok(None);
     };
-    let index = table.indexes.iter().find(|index| index.parts == COLUMNS);
+    let qualified = [database, name].map(MySql::quoted).join(".");
+    let visible = visible_indexes(conn, &qualified, "TRUE").await?;
+    let matching = table.indexes.iter().filter(|index| index.parts == COLUMNS);
+    let index = matching
+        .map(|index| MySql::quoted(&index.name))
+        .find(|index| visible.contains(index));
     if index.is_none() {
         findings.push(Finding::warning(format!(
-            "the table {name:?} has no index on ({}), so each poll reads all of its rows; create the one that \
-             `inbox migrate --print` shows",
+            "the table {name:?} has no visible index on ({}), so each poll reads all of its rows; create the one \
+             that `inbox migrate --print` shows",
             COLUMNS.join(", ")
         )));
     }
-    Ok(index.map(|index| format!("FORCE INDEX ({})", MySql::quoted(&index.name))))
+    Ok(index.map(|index| format!("FORCE INDEX ({index})")))
 }
 
 /// Returns the database that holds the tables: the configured schema, or else the connection's database.

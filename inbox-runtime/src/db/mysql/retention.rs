@@ -1,12 +1,12 @@
 //! A purge batch on MariaDB and MySQL, which reads without locks and then deletes by key.
 
-use inbox_core::__internal::Backend as _;
 use sqlx::{AssertSqlSafe, Connection as _, MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, delete_by_key, lock_name, seconds};
+use super::schema::visible_indexes;
 use crate::db::database::{Partitioning, Purging};
 use crate::db::driver::dialect::list;
-use crate::db::driver::query::{Query, Row, all_rows, changed, one_row, run};
+use crate::db::driver::query::{Query, Row, changed, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::operations::retention::{
@@ -112,28 +112,15 @@ async fn delete_expired(
     }
     let mut removed = 0;
     for keys in keys.chunks(BATCH_SIZE) {
-        let indexes = unique_indexes(conn, table, key[0]).await?;
+        // The key is not always the primary one, and has no fixed name.
+        let is_key = format!("Non_unique = 0 AND LOWER(Column_name) = '{}'", key[0]);
+        let indexes = visible_indexes(conn, table, &is_key).await?.join(", ");
         // Check the time again in case a row has changed.
         let delete = delete_by_key(table, &indexes, key, keys);
         let delete = format!("{delete} WHERE {time} < '{cutoff}'");
         removed += changed::<MySql>(conn, delete).await? as u64;
     }
     finish_batch::<MySql>(conn, tables, batch, rows.len() as u64, removed, next).await
-}
-
-/// Lists the unique indexes that include `column`. The key is not always the primary one, and has no fixed name.
-async fn unique_indexes(
-    conn: &mut MySqlConnection,
-    table: &str,
-    column: &str,
-) -> sqlx::Result<String> {
-    let show =
-        format!("SHOW INDEX FROM {table} WHERE Non_unique = 0 AND LOWER(Column_name) = '{column}'");
-    let mut names = Vec::new();
-    for index in all_rows::<MySql>(conn, show).await? {
-        names.push(MySql::quoted(&index.text("Key_name")?));
-    }
-    Ok(names.join(", "))
 }
 
 /// Returns a SELECT of literals for the key in `row`.

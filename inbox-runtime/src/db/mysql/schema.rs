@@ -8,7 +8,7 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::literal;
 use super::errors::number;
-use crate::db::driver::query::{Query, run};
+use crate::db::driver::query::{Query, all_rows, run};
 use crate::db::startup::schema::{Catalog, Column, Content, Index, Table};
 
 const ER_TABLEACCESS_DENIED: u16 = 1142;
@@ -99,6 +99,25 @@ impl Catalog for MySql {
     fn is_now(default: &str) -> bool {
         default.trim_matches(|c: char| c.is_ascii_digit() || "()".contains(c)) == "utc_timestamp"
     }
+}
+
+/// Returns the quoted names of the indexes that meet a `condition` of `SHOW INDEX`, and that a hint may name.
+///
+/// A hint that names a hidden index is an error. MariaDB calls such an index ignored, and MySQL invisible.
+pub(super) async fn visible_indexes(
+    conn: &mut MySqlConnection,
+    table: &str,
+    condition: &str,
+) -> sqlx::Result<Vec<String>> {
+    let show = format!("SHOW INDEX FROM {table} WHERE {condition}");
+    let mut names = Vec::new();
+    for index in all_rows::<MySql>(conn, show).await? {
+        let has = |column, value| index.text(column).is_ok_and(|it| it == value);
+        if !has("Ignored", "YES") && !has("Visible", "NO") {
+            names.push(MySql::quoted(&index.text("Key_name")?));
+        }
+    }
+    Ok(names)
 }
 
 /// Finds missing privileges by preparing statements, because no view shows the privileges granted through roles.

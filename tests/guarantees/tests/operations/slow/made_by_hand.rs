@@ -1,12 +1,13 @@
 //! Handwritten tables are rejected with a single problem if they would break the guarantee, and accepted otherwise.
 
 use inbox_guarantees::{
-    DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, environment,
-    on_each_database, order, unique,
+    BuilderExt as _, DROP_INBOX_TABLES, EventLog, OrderPlaced, Running, Sandbox, TestDatabase,
+    bill, environment, on_each_database, order, unique,
 };
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::config::BuildError;
-use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler};
+use inbox_runtime::outbox::Publish as _;
+use inbox_runtime::{HandlerError, Inbox, MessageId, SourceConfig, Tx, inbox_handler};
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
@@ -195,9 +196,18 @@ async fn make_tables<Db: ByHand>(sandbox: &Sandbox<Db>, changes: &[Change]) {
         .await;
 }
 
+/// Returns the number of purged rows.
+async fn expire_and_purge<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> u64 {
+    let long_ago = Db::in_seconds(-100 * 24 * 3600);
+    let expire = format!("UPDATE inbox_processed_messages SET received_at = {long_ago}");
+    sandbox.run(&expire).await;
+    let all = inbox_runtime::admin::Filter::new().all_consumers();
+    sandbox.admin().await.purge(&all, drop).await.unwrap()
+}
+
 on_each_database!(
     #[inbox_handler(consumer = "billing")]
-    async fn charge(
+    pub(super) async fn charge(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
@@ -264,11 +274,7 @@ on_each_database!(
         );
 
         // The purge must find the key of the claims, which need not be the primary one.
-        let long_ago = Db::in_seconds(-100 * 24 * 3600);
-        let expire = format!("UPDATE inbox_processed_messages SET received_at = {long_ago}");
-        sandbox.run(&expire).await;
-        let all = inbox_runtime::admin::Filter::new().all_consumers();
-        assert_eq!(sandbox.admin().await.purge(&all, drop).await.unwrap(), 4);
+        assert_eq!(expire_and_purge(&sandbox).await, 4);
     }
 );
 
@@ -321,4 +327,41 @@ async fn a_missing_privilege_is_rejected_on_mysql() {
     let options: MySqlConnectOptions = sandbox.url.parse().unwrap();
     let pool = MySqlPoolOptions::new().connect_lazy_with(options.username(&user).password("u"));
     mysql::refusal(&pool, "grant DELETE").await.unwrap();
+}
+
+/// An administrator hides an index to find out whether it can be dropped. The server rejects a hint that names it.
+#[tokio::test]
+async fn hidden_indexes_stop_neither_the_purge_nor_the_poll_on_mysql() {
+    const WIDER: Change =
+        Then("CREATE UNIQUE INDEX wider ON CLAIMS (received_at, message_id, consumer_name)");
+    const OWN_KEY: &[Change] = &[
+        Edit(
+            "payload_hash",
+            "n BIGINT AUTO_INCREMENT PRIMARY KEY, payload_hash",
+        ),
+        Edit(KEY, "UNIQUE claim (message_id, consumer_name)"),
+    ];
+    let cases: [(&[Change], _); 3] = [
+        (&[WIDER], "inbox_processed_messages ALTER INDEX wider"),
+        (OWN_KEY, "inbox_processed_messages ALTER INDEX claim"),
+        (&[], "inbox_messages ALTER INDEX inbox_messages_due"),
+    ];
+    for (changes, index) in cases {
+        let sandbox = MySql::fresh(8).await;
+        make_tables(&sandbox, changes).await;
+        let hidden = match sandbox.is_mariadb().await {
+            true => "IGNORED",
+            false => "INVISIBLE",
+        };
+        sandbox.run(&format!("ALTER TABLE {index} {hidden}")).await;
+        let inbox = sandbox.builder().source("billing", SourceConfig::local());
+        let running = inbox.register(mysql::charge::handler()).start().await;
+        let mut tx = sandbox.pool.begin().await.unwrap();
+        let message = tx.publish_bytes("billing", order("m-1").payload);
+        message.id("m-1").local().await.unwrap();
+        tx.commit().await.unwrap();
+        sandbox.until_count(1, "ledger").await;
+        running.stop().await;
+        assert_eq!(expire_and_purge(&sandbox).await, 1, "{index}");
+    }
 }
