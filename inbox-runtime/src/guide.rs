@@ -13,6 +13,7 @@
         feature = "webhooks",
         feature = "kafka",
         feature = "nats",
+        feature = "redis",
         feature = "sqs",
         feature = "prost",
         feature = "admin",
