@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{MySql, Postgres, Row as _};
 use tokio::sync::oneshot;
-use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::{EnvFilter, filter_fn};
 use tracing_subscriber::layer::{Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -649,9 +648,7 @@ pub(crate) fn consume(config: &str) -> Result<(), Failure> {
                 .with_writer(Arc::new(log))
                 .with_filter(EnvFilter::try_new(&config.log)?),
         )
-        .with(tally::Counting.with_filter(filter_fn(|event| {
-            event.target().starts_with("inbox_runtime") && *event.level() <= LevelFilter::DEBUG
-        })))
+        .with(tally::Counting.with_filter(filter_fn(tally::Counting::needs)))
         .init();
     std::panic::set_hook(Box::new(move |panic| {
         tracing::warn!(pid, %panic, "panicked");

@@ -411,7 +411,7 @@ impl<Db: SoakDatabase> Run<Db> {
 }
 
 /// Waits for `condition`. Returns `false` if `progress` stays the same for [`LIMIT`].
-async fn until<T: PartialEq, F: Future<Output = bool>>(
+pub(crate) async fn until<T: PartialEq, F: Future<Output = bool>>(
     progress: impl Fn() -> T,
     condition: impl Fn() -> F,
 ) -> bool {

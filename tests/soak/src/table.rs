@@ -44,6 +44,7 @@ pub(crate) fn of(reports: &[Report]) -> String {
         of.happened.tally.wider_rows
     });
     count("clock warnings", &|of| of.happened.tally.clock_warnings);
+    count("purge batches", &|of| of.happened.tally.purge_batches);
     count("calls during the outage", &|of| {
         of.happened.tally.outage_calls
     });

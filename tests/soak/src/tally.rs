@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 use tracing::field::{Field, Visit};
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
@@ -19,6 +19,8 @@ pub(crate) struct Tally {
     /// Rows from `SELECT *` that included the column added during the run.
     pub(crate) wider_rows: u64,
     pub(crate) clock_warnings: u64,
+    /// Batches of the purge, including those that removed nothing.
+    pub(crate) purge_batches: u64,
     pub(crate) outage_calls: u64,
     pub(crate) fail_points: u64,
     /// Times that a whole [`WAVE`](crate::calls::WAVE) of steps was in flight.
@@ -33,6 +35,7 @@ impl Tally {
         self.redelivered += other.redelivered;
         self.wider_rows += other.wider_rows;
         self.clock_warnings += other.clock_warnings;
+        self.purge_batches += other.purge_batches;
         self.outage_calls += other.outage_calls;
         self.fail_points += other.fail_points;
         self.full_waves += other.full_waves;
@@ -47,6 +50,7 @@ impl Tally {
             redelivered: self.redelivered - earlier.redelivered,
             wider_rows: self.wider_rows - earlier.wider_rows,
             clock_warnings: self.clock_warnings - earlier.clock_warnings,
+            purge_batches: self.purge_batches - earlier.purge_batches,
             outage_calls: self.outage_calls - earlier.outage_calls,
             fail_points: self.fail_points - earlier.fail_points,
             full_waves: self.full_waves - earlier.full_waves,
@@ -59,6 +63,7 @@ static DUPLICATES: AtomicU64 = AtomicU64::new(0);
 static RETRIES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static WIDER_ROWS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_WARNINGS: AtomicU64 = AtomicU64::new(0);
+static PURGE_BATCHES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static FAIL_POINTS: AtomicU64 = AtomicU64::new(0);
 pub(crate) static FULL_WAVES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static OUTAGE_CALLS: AtomicU64 = AtomicU64::new(0);
@@ -72,19 +77,35 @@ pub(crate) fn of_this_process() -> Tally {
         redelivered: 0,
         wider_rows: WIDER_ROWS.load(Ordering::Relaxed),
         clock_warnings: CLOCK_WARNINGS.load(Ordering::Relaxed),
+        purge_batches: PURGE_BATCHES.load(Ordering::Relaxed),
         outage_calls: OUTAGE_CALLS.load(Ordering::Relaxed),
         fail_points: FAIL_POINTS.load(Ordering::Relaxed),
         full_waves: FULL_WAVES.load(Ordering::Relaxed),
     }
 }
 
-/// A tracing layer that counts the runtime's attempt outcomes and clock warnings.
+/// A tracing layer that counts the runtime's attempt outcomes, clock warnings and purge batches.
 pub(crate) struct Counting;
+
+impl Counting {
+    /// Returns `true` for the events that this layer needs.
+    pub(crate) fn needs(event: &Metadata<'_>) -> bool {
+        event.target().starts_with("inbox_runtime")
+            && (*event.level() <= Level::DEBUG || is_purge_batch(event))
+    }
+}
+
+fn is_purge_batch(event: &Metadata<'_>) -> bool {
+    event.target().ends_with("::sweep") && *event.level() == Level::TRACE
+}
 
 impl<S: Subscriber> Layer<S> for Counting {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         if event.metadata().target().ends_with("::clock") {
             CLOCK_WARNINGS.fetch_add(1, Ordering::Relaxed);
+        }
+        if is_purge_batch(event.metadata()) {
+            PURGE_BATCHES.fetch_add(1, Ordering::Relaxed);
         }
         event.record(&mut Outcome);
     }

@@ -17,11 +17,16 @@ use crate::consume::Config;
 use crate::counts::Counts;
 use crate::database::SoakDatabase;
 use crate::operator::BY;
+use crate::run::until;
 use crate::tally::Tally;
 
 /// The number of network failures. The time between them is shorter than a slow handler can take.
 const FLAPS: u32 = 8;
 const BETWEEN_FLAPS: Duration = Duration::from_millis(250);
+
+/// The batches that count as progress while an expired claim waits. One run takes fewer than 100, so a purge that
+/// keeps running without removing the claim still fails.
+const MAX_PURGE_BATCHES: u64 = 500;
 
 pub(crate) struct World<'a, Db: SoakDatabase> {
     sandbox: &'a Sandbox<Db>,
@@ -118,10 +123,13 @@ impl<'a, Db: SoakDatabase> World<'a, Db> {
             Db::in_seconds(-JUMP)
         );
         Db::run(pool, &expired).await;
-        eventually("the purge runs while the clock is ahead", || async {
-            self.sandbox.claims("expired").await == 0
-        })
-        .await;
+        let batches = || self.counts.now().tally.purge_batches;
+        let last = batches() + MAX_PURGE_BATCHES;
+        let is_purged = || async { self.sandbox.claims("expired").await == 0 };
+        assert!(
+            until(|| batches().min(last), is_purged).await,
+            "the purge removed no expired claim while the clock was ahead"
+        );
         clock::set(pool, 0).await;
     }
 
