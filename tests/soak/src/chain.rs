@@ -130,7 +130,12 @@ impl<Db: SoakDatabase> Chain<Db> {
             let stuck = "SELECT concat('a dead letter: ', failure) FROM inbox_dead_letters WHERE status = 'open' \
                 UNION ALL SELECT concat('an unsent message: ', failure) FROM inbox_outbox \
                 WHERE status <> 'sent' AND failure IS NOT NULL";
-            for row in sandbox.texts(stuck).await {
+            // The first unfinished row of each key. A `stopped` one also has a dead letter.
+            let heads = "SELECT concat('a ', status, ' message at the head of the key ', COALESCE(ordering_key, ''), \
+                ': ', COALESCE(message_id, ''), ', due at ', next_attempt_at, ', last error: ', COALESCE(last_error, 'none')) \
+                FROM inbox_messages WHERE id IN (SELECT min(id) FROM inbox_messages \
+                WHERE status NOT IN ('done', 'dead') GROUP BY ordering_key)";
+            for row in [sandbox.texts(stuck).await, sandbox.texts(heads).await].concat() {
                 verdict.wrong.push(format!("{service:?} has {row}"));
             }
         }
