@@ -196,22 +196,16 @@ async fn inject(
 
 /// Follows the charges until they reach the last of the next `orders`.
 async fn watch(pair: &Pair, orders: i64) -> Result<Interruption, String> {
-    let newest = || {
-        pair.billing
-            .number("SELECT coalesce(max(amount), 0)::bigint FROM ledger")
-    };
     let (start, mut longest) = (Instant::now(), Interruption::default());
     let mut next = pair.placed().await + 1;
     let end = next + orders;
     while next < end {
         let since = Instant::now();
-        let behind = || async move { next - newest().await };
-        pair.until_none("or more new orders have no charge", behind)
-            .await?;
+        pair.until_charged_from(next).await?;
         if since.elapsed() > longest.pause {
             (longest.pause, longest.resumed_after) = (since.elapsed(), start.elapsed());
         }
-        next = newest().await + 1;
+        next = pair.newest_charged().await + 1;
     }
     Ok(longest)
 }

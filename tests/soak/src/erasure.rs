@@ -5,13 +5,9 @@ use std::process::{Command, ExitCode};
 use std::time::Instant;
 
 use inbox_guarantees::servers::OwnServer;
-use inbox_guarantees::{environment, kafka, nats, rabbitmq, redis, sqs};
+use inbox_guarantees::{environment, kafka, nats, rabbitmq, sqs};
 use inbox_runtime::admin::Filter;
-use inbox_runtime::brokers::kafka::Kafka;
-use inbox_runtime::brokers::nats::Nats;
 use inbox_runtime::brokers::rabbitmq::RabbitMq;
-use inbox_runtime::brokers::redis::Redis;
-use inbox_runtime::brokers::sqs::Sqs;
 use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use serde_json::json;
@@ -68,7 +64,7 @@ pub(crate) async fn run(options: &Options, only: Option<Loss>) -> ExitCode {
 async fn run_case(loss: Loss, rate: u32) -> Report {
     let begin = Instant::now();
     let (server, queue) = start_broker(loss).await;
-    let mut pair = start_services(&queue, rate).await;
+    let mut pair = Pair::on(&queue, rate).await;
     let mut missing = 0;
     let result = async {
         pair.until_charged(1..=PHASE).await?;
@@ -165,45 +161,6 @@ async fn create(queue: &Queue) {
         Broker::Sqs => {
             let request = sqs::TestQueue::at(&name).client.create_queue();
             request.queue_name(QUEUE).send().await.expect("no queue");
-        }
-    }
-}
-
-/// Keeps the adapters' default timeouts, because short ones could replace clients that hold stale state.
-async fn start_services(queue: &Queue, rate: u32) -> Pair {
-    let (Queue { url, name, .. }, to) = (queue, &queue.destination());
-    match queue.broker {
-        Broker::RabbitMq => {
-            let broker = RabbitMq::new(url);
-            Pair::start(broker.queue(name), broker.publisher(), to, rate).await
-        }
-        Broker::Kafka => {
-            let broker = Kafka::new(url);
-            Pair::start(broker.topic(name).group(name), broker.publisher(), to, rate).await
-        }
-        Broker::Nats => {
-            let broker = Nats::new(url);
-            Pair::start(
-                broker.consumer(name, nats::CONSUMER),
-                broker.publisher(),
-                to,
-                rate,
-            )
-            .await
-        }
-        Broker::Redis => {
-            let broker = Redis::new(url);
-            Pair::start(
-                broker.stream(name, redis::GROUP),
-                broker.publisher(),
-                to,
-                rate,
-            )
-            .await
-        }
-        Broker::Sqs => {
-            let queue = sqs::TestQueue::at(name);
-            Pair::start(queue.source(), Sqs::new(queue.client).publisher(), to, rate).await
         }
     }
 }

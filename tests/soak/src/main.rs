@@ -19,6 +19,7 @@ mod fleet;
 mod message;
 mod operator;
 mod options;
+mod outages;
 mod pair;
 mod pooler;
 mod producer;
@@ -63,6 +64,7 @@ fn main() -> ExitCode {
         Scenario::Failovers(failovers) => runtime.block_on(failover::run(&options, failovers)),
         Scenario::Clusters(chosen) => runtime.block_on(clusters::run(&options, chosen)),
         Scenario::Deploys(brokers) => runtime.block_on(deploys::run(&options, brokers)),
+        Scenario::Outages(brokers) => runtime.block_on(outages::run(&options, brokers)),
         Scenario::Rollovers(rollovers) => runtime.block_on(rollover::run(&options, rollovers)),
         Scenario::Citus(messages) => runtime.block_on(citus::kills::run(&options, messages)),
         Scenario::CitusCosts => runtime.block_on(citus::costs::run()),

@@ -10,7 +10,7 @@ use crate::database::Engine;
 
 const KNOWN: &str = "--seconds N, --kills N, --seed N, --database NAME, --rate N, --no-killers, --log FILTER, \
                      --pooler, --failovers N, --primary-durability, --rollovers N, --citus N, --citus-costs, \
-                     --clusters NAME, --deploys NAME, --erase NAME; tests/soak/run --help";
+                     --clusters NAME, --deploys NAME, --outages NAME, --erase NAME; tests/soak/run --help";
 
 /// The data that `--erase` destroys.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -58,6 +58,8 @@ pub(crate) enum Scenario {
     Clusters(&'static [Cluster]),
     /// Replaces the replicas of services on these brokers.
     Deploys(&'static [Broker]),
+    /// Stops these brokers, and measures how soon the services resume.
+    Outages(&'static [Broker]),
     /// Creates and drops this number of partitions.
     Rollovers(usize),
     /// Kills the nodes of a Citus cluster during this number of messages.
@@ -119,7 +121,8 @@ impl Options {
                 }
                 "--primary-durability" => options.standby_durability = false,
                 "--clusters" => options.choose(Scenario::Clusters(Cluster::named(&value()?)?))?,
-                "--deploys" => options.choose(Scenario::Deploys(deployed_on(&value()?)?))?,
+                "--deploys" => options.choose(Scenario::Deploys(brokers(&name, &value()?)?))?,
+                "--outages" => options.choose(Scenario::Outages(brokers(&name, &value()?)?))?,
                 "--rollovers" => {
                     options.choose(Scenario::Rollovers(within(&name, &value()?, 1, 100_000)?))?
                 }
@@ -150,7 +153,7 @@ impl Options {
         match std::mem::replace(&mut self.scenario, scenario) {
             Scenario::Faults => Ok(()),
             _ => Err(
-                "choose only one of --failovers, --clusters, --deploys, --erase, --rollovers, --citus and --citus-costs",
+                "choose only one of --failovers, --clusters, --deploys, --outages, --erase, --rollovers, --citus and --citus-costs",
             ),
         }
     }
@@ -185,14 +188,14 @@ impl Options {
     }
 }
 
-fn deployed_on(name: &str) -> Result<&'static [Broker], String> {
+fn brokers(option: &str, name: &str) -> Result<&'static [Broker], String> {
     let all: &'static [Broker] = &Broker::ALL;
     match all.iter().find(|broker| broker.name() == name) {
         Some(broker) => Ok(std::slice::from_ref(broker)),
         None if name == "all" => Ok(all),
         None => {
             let known = Broker::ALL.map(Broker::name).join(", ");
-            Err(format!("--deploys {name}: expected {known} or all"))
+            Err(format!("{option} {name}: expected {known} or all"))
         }
     }
 }

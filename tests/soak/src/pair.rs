@@ -13,8 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase as _};
+use inbox_guarantees::{nats, redis, sqs};
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::Publisher;
+use inbox_runtime::brokers::kafka::Kafka;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::RabbitMq;
+use inbox_runtime::brokers::redis::Redis;
+use inbox_runtime::brokers::sqs::Sqs;
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{MessageId, State, Tx, inbox_handler};
@@ -23,6 +29,7 @@ use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, sleep};
 
+use crate::broker::{Broker, Queue};
 use crate::verdict::Verdict;
 
 /// How long a wait lasts without progress.
@@ -84,6 +91,47 @@ impl Pair {
         pair
     }
 
+    /// Starts both services on `queue`, as [`start`](Self::start) does.
+    ///
+    /// Keeps the adapters' default timeouts, because short ones could replace clients that hold stale state.
+    pub(crate) async fn on(queue: &Queue, rate: u32) -> Self {
+        let (Queue { url, name, .. }, to) = (queue, &queue.destination());
+        match queue.broker {
+            Broker::RabbitMq => {
+                let broker = RabbitMq::new(url);
+                Self::start(broker.queue(name), broker.publisher(), to, rate).await
+            }
+            Broker::Kafka => {
+                let broker = Kafka::new(url);
+                Self::start(broker.topic(name).group(name), broker.publisher(), to, rate).await
+            }
+            Broker::Nats => {
+                let broker = Nats::new(url);
+                Self::start(
+                    broker.consumer(name, nats::CONSUMER),
+                    broker.publisher(),
+                    to,
+                    rate,
+                )
+                .await
+            }
+            Broker::Redis => {
+                let broker = Redis::new(url);
+                Self::start(
+                    broker.stream(name, redis::GROUP),
+                    broker.publisher(),
+                    to,
+                    rate,
+                )
+                .await
+            }
+            Broker::Sqs => {
+                let queue = sqs::TestQueue::at(name);
+                Self::start(queue.source(), Sqs::new(queue.client).publisher(), to, rate).await
+            }
+        }
+    }
+
     pub(crate) async fn start_billing(&mut self, source: impl Source) {
         let inbox = self.billing.builder().source("orders", source);
         let inbox = inbox
@@ -108,6 +156,12 @@ impl Pair {
         self.orders.ledger_total().await
     }
 
+    /// Returns the highest number of an order that has a charge.
+    pub(crate) async fn newest_charged(&self) -> i64 {
+        let newest = "SELECT coalesce(max(amount), 0)::bigint FROM ledger";
+        self.billing.number(newest).await
+    }
+
     /// Counts the orders with these numbers that have no charge.
     pub(crate) async fn missing(&self, numbers: RangeInclusive<i64>) -> i64 {
         let (first, last) = numbers.into_inner();
@@ -121,6 +175,13 @@ impl Pair {
     pub(crate) async fn until_charged(&self, numbers: RangeInclusive<i64>) -> Result<(), String> {
         let what = format!("of the orders {numbers:?} have no charge");
         self.until_none(&what, || self.missing(numbers.clone()))
+            .await
+    }
+
+    /// Waits until the order with this number, or any later one, has a charge.
+    pub(crate) async fn until_charged_from(&self, number: i64) -> Result<(), String> {
+        let behind = || async move { number - self.newest_charged().await };
+        self.until_none("or more new orders have no charge", behind)
             .await
     }
 

@@ -81,7 +81,10 @@ pub(crate) async fn yield_to_restart() {
 }
 
 /// Runs `command` on a blocking thread.
-async fn run_blocking(server: &Arc<OwnServer>, command: impl FnOnce(&OwnServer) + Send + 'static) {
+pub(crate) async fn run_blocking(
+    server: &Arc<OwnServer>,
+    command: impl FnOnce(&OwnServer) + Send + 'static,
+) {
     let server = Arc::clone(server);
     let done = tokio::task::spawn_blocking(move || command(&server)).await;
     done.expect("a command for a server failed");
