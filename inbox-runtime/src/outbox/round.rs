@@ -31,8 +31,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(3);
 /// A round that has waited this long for standbys starts over, because its transaction holds back vacuum.
 const MAX_WAIT: Duration = Duration::from_mins(1);
 
-/// Behind a pooler, how long a round at least waits for a second connection. See [`Task::second_connection_limit`].
+/// The bounds of [`connection_limit`].
 const MIN_CONNECTION_LIMIT: Duration = Duration::from_secs(2);
+const MAX_CONNECTION_LIMIT: Duration = Duration::from_secs(30);
 
 impl<Db: InboxDatabase> Task<'_, Db> {
     /// Returns how long to pause.
@@ -44,6 +45,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                 self.cx.open_session().await?
             }
         };
+        let began = Instant::now();
         let locking = Self::lock(&mut session, &self.begin);
         match with_timeout(STATEMENT_LIMIT, "locking the outbox", locking).await {
             // Another relay holds the lock, and may not have seen the latest messages.
@@ -52,6 +54,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
             }
             locked => locked?,
         }
+        let lock_time = began.elapsed();
         // Late results get their own round, so that the next round does not read their messages again.
         let tried = self.relay.sender.take_late_results();
         if !tried.is_empty() {
@@ -68,7 +71,10 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         let taken = messages.len();
         // A local message stays in the database, so a crash cannot lose its cause and keep its delivery.
         if Db::HAS_BARRIER && messages.iter().any(|it| !it.is_local) {
-            let limit = self.second_connection_limit();
+            let limit = match Db::is_behind_pooler(self.cx.session_config.statements()) {
+                true => connection_limit(lock_time, self.connection_wait),
+                false => Duration::MAX,
+            };
             let waited = wait_until_durable(self.cx, &mut session, limit).await?;
             self.connection_wait = waited.unwrap_or(limit);
             if waited.is_none() {
@@ -93,17 +99,6 @@ impl<Db: InboxDatabase> Task<'_, Db> {
         self.has_pending = has_more;
         self.has_due = has_advanced || (self.has_due && has_more);
         Ok(self.pause_after(&round, &sent))
-    }
-
-    /// Returns how long a round may wait for a second connection, while its own transaction is open.
-    ///
-    /// PgBouncer's PAUSE starts no transaction until all have ended, and holds back the whole application meanwhile. A
-    /// pooler that is only slow looks the same, so the limit grows with the previous wait.
-    fn second_connection_limit(&self) -> Duration {
-        match Db::is_behind_pooler(self.cx.session_config.statements()) {
-            true => (self.connection_wait * 2).clamp(MIN_CONNECTION_LIMIT, STATEMENT_LIMIT),
-            false => Duration::MAX,
-        }
     }
 
     /// Ends a round that has sent nothing. Returns how long to pause.
@@ -308,6 +303,17 @@ impl<Db: InboxDatabase> Task<'_, Db> {
     }
 }
 
+/// Returns how long a round may wait for a second connection from a pooler, while its own transaction is open.
+///
+/// PgBouncer's PAUSE starts no transaction until all have ended, and holds back the whole application meanwhile. A
+/// pooler or a pool that is only slow looks the same, so the limit grows with the evidence for that. The round waited
+/// for the pooler once during its `lock_time`, and a second connection waits twice: for the pool's test, and for BEGIN.
+fn connection_limit(lock_time: Duration, previous_wait: Duration) -> Duration {
+    (lock_time * 3)
+        .max(previous_wait * 2)
+        .clamp(MIN_CONNECTION_LIMIT, MAX_CONNECTION_LIMIT)
+}
+
 /// Waits until the rows that a round has read are durable, because a sent message cannot be recalled.
 ///
 /// Any transaction can publish, even one that commits asynchronously, so this always flushes. A commit on the round's
@@ -385,4 +391,25 @@ async fn pass_barrier<Db: InboxDatabase>(
         },
         () = cx.barrier.stalled(limit) => BarrierOutcome::NoConnection,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_waits_longer_for_a_connection_only_if_the_pooler_or_the_pool_is_slow() {
+        let secs = Duration::from_secs;
+        for (lock_time, previous_wait, limit) in [
+            (0, 0, 2),
+            (0, 1, 2),
+            (0, 2, 4),
+            (4, 0, 12),
+            (4, 8, 16),
+            (0, 30, 30),
+        ] {
+            let actual = connection_limit(secs(lock_time), secs(previous_wait));
+            assert_eq!(actual, secs(limit), "{lock_time} s, {previous_wait} s");
+        }
+    }
 }
