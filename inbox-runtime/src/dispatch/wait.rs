@@ -10,8 +10,8 @@ use crate::process::{Cause, DEFAULT_MAX_ATTEMPTS, Fault};
 /// The maximum delay for which an HTTP request is kept waiting.
 const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
 
-/// A failed message with a longer delay is parked. At its source, an operator cannot see or retry it, and it may count
-/// against a limit of unacknowledged messages, such as JetStream's `max_ack_pending`.
+/// A failed message that would wait longer is parked. At its source, an operator cannot see or retry it, and it may
+/// count against a limit of unacknowledged messages, such as JetStream's `max_ack_pending`.
 const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
 
 /// Where a message waits if it is not parked.
@@ -106,7 +106,10 @@ fn prefers_database(cause: Cause, delay: Duration, peer: Peer, max_in_memory: Du
         } if peer == Peer::Sender => {
             chose_delay || attempts >= DEFAULT_MAX_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SOURCE
         }
-        Cause::Failed { .. } => delay > MAX_DELAY_AT_SOURCE.max(max_in_memory),
+        // The message keeps its place at the broker through all of its delays, not only through this one.
+        Cause::Failed { attempts, .. } => {
+            delay > max_in_memory && delay.saturating_mul(attempts) > MAX_DELAY_AT_SOURCE
+        }
         // A broker may count a delayed message against its limit of unacknowledged ones.
         Cause::Postponed(Fault::Connection | Fault::Schema | Fault::NotReady | Fault::Deploy) => {
             true
@@ -201,6 +204,8 @@ mod tests {
             (failed(1),             3,   no_delays, aged(28),   parked),
             (failed(1),             8,   counting,  first,      source(8)),
             (failed(1),             9,   counting,  first,      parked),
+            (failed(2),             5,   counting,  first,      source(5)),
+            (failed(2),             6,   counting,  first,      parked),
             (failed(1),             1,   counting,  last,       memory(1)),
             (failed(1),             8,   counting,  last,       parked),
             (failed(1),             1,   free,      shared,     memory(1)),

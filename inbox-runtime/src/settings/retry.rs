@@ -82,7 +82,7 @@ impl RetryPolicy {
     /// Such a message stays unacknowledged and occupies a prefetch slot. For a longer delay, it is parked in
     /// `inbox_messages` and acknowledged. Defaults to 1 second, and must be between 1 millisecond and 1 day.
     ///
-    /// If the broker can delay redeliveries, a message is parked only for a delay above both this and 8 seconds.
+    /// If the broker can delay redeliveries, longer delays are spent there, until they add up to about 8 seconds.
     ///
     /// # Examples
     ///

@@ -53,9 +53,9 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// Workers do not wait for the server to confirm an ack, but a shutdown does. Up to `prefetch` acks can be unconfirmed,
 /// so the server may count twice that many pending messages. An ack that fails is logged, and causes a duplicate.
 ///
-/// When a handler fails, the message is nacked if its retry delay is at most 8 seconds. It is parked if the delay is
-/// longer, or once it was delivered five times, because a nacked message counts toward `max_ack_pending`. A message
-/// that could not be attempted waits in memory, for example during an outage or while another process handles a copy.
+/// When a handler fails, the message is nacked while its retry delays add up to about 8 seconds, and at most four
+/// times. After that, it is parked, because a nacked message counts toward `max_ack_pending`. A message that could not
+/// be attempted waits in memory, for example during an outage or while another process handles a copy.
 ///
 /// The prefetch limits the number of messages in flight. The source keeps extending their `ack_wait`, unless you call
 /// [`without_extension`](Self::without_extension). A handler that hangs is stopped by its own `timeout`.

@@ -57,7 +57,7 @@ const MAX_RECEIVES: u32 = 5;
 /// When a handler fails, the message normally waits for its retry in memory or is [parked](crate::guide::glossary). It
 /// waits in SQS only if all of these are true:
 ///
-/// - The retry delay is at most 8 seconds.
+/// - Its retry delays add up to at most about 8 seconds.
 /// - The message was received fewer than five times.
 /// - No other consumer shares the delivery.
 /// - The queue retains messages for at least an hour.
