@@ -132,7 +132,8 @@ impl<Db: SoakDatabase> Chain<Db> {
                 WHERE status <> 'sent' AND failure IS NOT NULL";
             // The first unfinished row of each key. A `stopped` one also has a dead letter.
             let heads = "SELECT concat('a ', status, ' message at the head of the key ', COALESCE(ordering_key, ''), \
-                ': ', COALESCE(message_id, ''), ', due at ', next_attempt_at, ', last error: ', COALESCE(last_error, 'none')) \
+                ': ', COALESCE(message_id, ''), ', due at ', next_attempt_at, \
+                ', last error: ', COALESCE(last_error, 'none')) \
                 FROM inbox_messages WHERE id IN (SELECT min(id) FROM inbox_messages \
                 WHERE status NOT IN ('done', 'dead') GROUP BY ordering_key)";
             for row in [sandbox.texts(stuck).await, sandbox.texts(heads).await].concat() {

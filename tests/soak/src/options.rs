@@ -153,7 +153,8 @@ impl Options {
         match std::mem::replace(&mut self.scenario, scenario) {
             Scenario::Faults => Ok(()),
             _ => Err(
-                "choose only one of --failovers, --clusters, --deploys, --outages, --erase, --rollovers, --citus and --citus-costs",
+                "choose only one of --failovers, --clusters, --deploys, --outages, --erase, --rollovers, --citus and \
+                 --citus-costs",
             ),
         }
     }

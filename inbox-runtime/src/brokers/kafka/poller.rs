@@ -94,8 +94,8 @@ impl Poller {
 
     /// Serves the client's queue. Returns `true` if it was not empty.
     ///
-    /// The client wakes this thread only when its queue stops being empty. After an outage, records would otherwise wait
-    /// for minutes behind the log lines.
+    /// The thread may sleep only on an empty queue, because the client wakes it only for the first event. Otherwise,
+    /// records would wait for minutes behind the log lines of an outage.
     fn poll(&mut self) -> bool {
         let client = Arc::clone(&self.member.client);
         let mut is_busy = false;

@@ -1,4 +1,4 @@
-//! A round of the relay needs a second connection. It must not hold up a pooler that pauses, nor starve behind a slow one.
+//! The relay needs a second connection. It must not hold up a pooler that pauses, nor starve behind a slow one.
 
 use std::time::Duration;
 
