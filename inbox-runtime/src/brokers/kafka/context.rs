@@ -186,14 +186,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_end_even_if_they_arrive_faster_than_they_are_served() {
+    fn events_end_even_if_the_queue_is_never_empty() {
         let client: Client = ClientConfig::new()
-            .set("statistics.interval.ms", "1")
             .create_with_context(Context::default())
             .unwrap();
-        let pause = |_: &Event<'_>| std::thread::sleep(Duration::from_millis(3));
-        std::thread::sleep(Duration::from_millis(100));
-        let served = events(&client).inspect(pause).take(MAX_EVENTS + 1).count();
-        assert!(served <= MAX_EVENTS);
+        let log = || client.context().log(RDKafkaLogLevel::Debug, "FAIL", "down");
+        log();
+        let served = events(&client).inspect(|_| log()).take(MAX_EVENTS + 1);
+        assert_eq!(served.count(), MAX_EVENTS);
     }
 }
