@@ -943,6 +943,11 @@ mod slow_recovery {
         for (subject, id) in [("a", "only"), ("b", "skipped"), ("b", "last")] {
             publish(subject, id).await;
         }
+        // A raw publish returns before the stream has stored it. Until then, `skipped` is the last of its subject.
+        eventually("all are stored", || async {
+            stream.last_sequence().await == 3
+        })
+        .await;
         let mut consumer = ack_wait(2 * SECOND);
         consumer["deliver_policy"] = json!("last_per_subject");
         consumer["filter_subject"] = json!(format!("{}.>", stream.name));
