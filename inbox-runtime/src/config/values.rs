@@ -243,7 +243,8 @@ impl<Db: InboxDatabase> Config<Db> {
     ///
     /// They leave one for the inline consumers, whose messages are still unacknowledged.
     pub(super) fn stored_workers(&self) -> usize {
-        let has_inline = self.specs().any(|spec| !self.is_stored(spec.consumer));
+        let mut inline = self.specs().filter(|spec| !spec.is_stored());
+        let has_inline = inline.any(|spec| !self.is_stored(spec.consumer));
         self.concurrency().saturating_sub(has_inline.into()).max(1)
     }
 
