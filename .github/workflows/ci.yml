@@ -33,7 +33,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # tests/checks/release compares the API with the newest tag.
+          fetch-depth: 0 # tests/checks/compatibility reads the commit in tests/last-release.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
       - uses: mamba-org/setup-micromamba@v2
@@ -80,8 +80,6 @@ jobs:
         command: [tests/run, tests/checks/release]
     steps:
       - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add rustfmt clippy
       - uses: mamba-org/setup-micromamba@v2
