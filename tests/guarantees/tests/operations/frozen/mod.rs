@@ -1,15 +1,9 @@
 //! Every later version must process the rows that version 0.1 left in its tables.
 //!
-//! The folder `v0.1` has those rows for each database, as [`record`] made the library write them. **Once 0.1 is
-//! released, those files and the results that this test expects must never change.** Until then, record them again
-//! after a change to the first migration or to a stored format:
-//!
-//! ```sh
-//! INBOX_RECORD_ROWS=1 tests/run --test operations frozen::
-//! ```
+//! The folder `v0.1` has those rows, which are format 1, for each database. **Those files and the results that this
+//! test expects must never change.** `tests/checks/compatibility` compares the files and their migration with the last
+//! release. A new format gets a new migration and rows of its own, as `CONTRIBUTING.md` describes.
 
-mod dump;
-mod record;
 mod service;
 
 use std::fs;
@@ -19,12 +13,11 @@ use inbox_guarantees::{
     BuilderExt as _, DROP_INBOX_TABLES, Sandbox, TestDatabase, on_each_database_tiered,
 };
 use inbox_runtime::admin::{Admin, DeadLetterState, Filter, Operator, OutboxState, Period};
+use inbox_runtime::migrate;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::{TableKind, Tables};
-use inbox_runtime::{SourceConfig, migrate};
-use sha2::{Digest as _, Sha256};
 
-use self::service::{Handlers, Release, messages, queue};
+use self::service::{Handlers, messages};
 
 /// Everything that the new release must do, once each.
 ///
@@ -60,53 +53,19 @@ fn tables<Db: TestDatabase>() -> Vec<String> {
     Vec::from_iter(kinds.map(|kind| Tables::default().name(*kind).to_owned()))
 }
 
-/// One database's frozen rows, and the migration that created their tables.
-struct Fixture {
-    path: String,
-    migration: String,
-}
-
-impl Fixture {
-    const CHECKSUM: &str = "-- SHA-256 of the first migration, without comments: ";
-    const TIME: &str = "-- Recorded at: ";
-
-    fn of<Db: TestDatabase>() -> Self {
-        let (root, database) = (env!("CARGO_MANIFEST_DIR"), Db::URL_SCHEMES[0]);
-        let migration = format!("{root}/../../inbox-runtime/migrations/{database}/0001_inbox.sql");
-        Self {
-            path: format!("{root}/tests/operations/frozen/v0.1/{database}.sql"),
-            migration: fs::read_to_string(migration).unwrap(),
-        }
+/// Replaces the inbox's tables with those of version 0.1, and returns when their rows were recorded.
+async fn load_frozen_rows<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> u64 {
+    let (root, database) = (env!("CARGO_MANIFEST_DIR"), Db::URL_SCHEMES[0]);
+    let migration = format!("{root}/../../inbox-runtime/migrations/{database}/0001_inbox.sql");
+    let rows = format!("{root}/tests/operations/frozen/v0.1/{database}.sql");
+    let [migration, rows] = [migration, rows].map(|path| fs::read_to_string(path).unwrap());
+    for statements in [DROP_INBOX_TABLES, &migration, &rows] {
+        sandbox.run(statements).await;
     }
-
-    fn checksum(&self) -> String {
-        let code = self.migration.lines().filter(|it| !it.starts_with("--"));
-        hex::encode(Sha256::digest(String::from_iter(code)))
-    }
-
-    fn write(&self, time: u64, rows: &str) {
-        let header = [
-            "-- The rows that version 0.1 wrote. Do not edit them; see ../mod.rs.".to_owned(),
-            format!("{}{}", Self::CHECKSUM, self.checksum()),
-            format!("{}{time}", Self::TIME),
-        ];
-        fs::write(&self.path, format!("{}\n{rows}", header.join("\n"))).unwrap();
-    }
-
-    /// Replaces the inbox's tables with those of version 0.1, and returns when their rows were recorded.
-    async fn load<Db: TestDatabase>(&self, sandbox: &Sandbox<Db>) -> u64 {
-        let sql = fs::read_to_string(&self.path).unwrap();
-        let header = |name| sql.lines().find_map(|it| it.strip_prefix(name)).unwrap();
-        assert_eq!(
-            header(Self::CHECKSUM),
-            self.checksum(),
-            "the first migration has changed: add another instead or, until 0.1 is released, set INBOX_RECORD_ROWS=1"
-        );
-        for statements in [DROP_INBOX_TABLES, &self.migration, &sql] {
-            sandbox.run(statements).await;
-        }
-        header(Self::TIME).parse().unwrap()
-    }
+    let time = rows
+        .lines()
+        .find_map(|it| it.strip_prefix("-- Recorded at: "));
+    time.unwrap().parse().unwrap()
 }
 
 /// Reads every kind of row. Nothing here depends on the rows' age.
@@ -167,7 +126,7 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
 
 async fn upgrade_and_process<Db: Handlers>() {
     let sandbox = &Db::fresh(10).await;
-    let recorded_at = Fixture::of::<Db>().load(sandbox).await;
+    let recorded_at = load_frozen_rows(sandbox).await;
     migrate(&sandbox.pool).await.unwrap();
     for table in tables::<Db>() {
         assert!(sandbox.count(&table).await > 0, "{table} has no sample row");
@@ -175,10 +134,7 @@ async fn upgrade_and_process<Db: Handlers>() {
     let admin = sandbox.admin().await.as_operator("bob");
     assert_readable(sandbox, &admin).await;
 
-    let open = |name: &str| SourceConfig::new(queue(sandbox, name));
-    let builder = service::builder(sandbox, Release::New, open);
-    let builder = builder.source("charges", open("charges"));
-    let running = Db::register(builder, Release::New).start().await;
+    let running = Db::register(service::builder(sandbox)).start().await;
     running.until_ready().await;
 
     let all = Filter::new().all_consumers();
@@ -221,11 +177,6 @@ async fn upgrade_and_process<Db: Handlers>() {
 on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_rows_of_version_0_1_are_processed_after_an_upgrade() {
-        if std::env::var_os("INBOX_RECORD_ROWS").is_some() {
-            let (sandbox, now) = (Db::fresh(10).await, service::seconds_since_1970());
-            let _hanging = record::run_old_release(&sandbox, now).await;
-            Fixture::of::<Db>().write(now, &dump::dump(&sandbox).await);
-        }
         upgrade_and_process::<Db>().await;
     }
 );
