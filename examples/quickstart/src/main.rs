@@ -13,8 +13,8 @@
 //! tracing-subscriber = { version = "0.3", features = ["env-filter"] }
 //! ```
 //!
-//! Until version 0.1 is on crates.io, replace `version = "0.1"` with the path to your clone, such as
-//! `path = "../inbox/inbox-runtime"`.
+//! Until version 0.1 is on crates.io, replace `version = "0.1"` with `git = "REPOSITORY_URL"`, using the URL that you
+//! clone the repository from, or with the path to your clone, such as `path = "../inbox/inbox-runtime"`.
 
 use inbox_runtime::brokers::memory::{LostAck, MemoryBroker};
 use inbox_runtime::{BoxError, Envelope, HandlerError, Inbox, Tx, inbox_handler};
