@@ -119,8 +119,12 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// - The message is never [parked](crate::guide::glossary). Until every consumer has finished, the outcome is
     ///   `Retry`, even when the database is unavailable. Consumers that have finished skip the message on the next
     ///   call.
-    /// - The caller controls concurrency and order. Calls share the inbox's [connections](Self::builder), and the
-    ///   outcome is `Retry` if none becomes free within the pool's `acquire_timeout`. On SQLite, calls take turns.
+    /// - The caller controls concurrency. Calls share the inbox's [connections](Self::builder), and the outcome is
+    ///   `Retry` if none becomes free within the pool's `acquire_timeout`. On SQLite, calls take turns.
+    /// - **Ordering keys have no effect.** To keep a key's order, make one call at a time for that key, and pass no
+    ///   later message of it until the earlier one has returned something other than `Retry`.
+    ///   [`too_early`](crate::HandlerError::too_early) also returns `Retry`, so the outcome does not tell you that
+    ///   later messages may pass.
     /// - The [circuit breaker](crate::config::CircuitBreaker) does not apply. While a consumer is
     ///   [paused](Admin::pause), the outcome of its messages is `Retry`.
     /// - The purge, replays of dead letters and the relay need [`run_until`](Self::run_until) in some process, or the

@@ -808,8 +808,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Its age counts from its receipt, its `not_before` time or its replay. Only deliberate waits are exempt:
     ///
     /// - A first run is not overdue within its handler's `timeout`.
-    /// - After [`postpone`](crate::HandlerError::postpone) or [`retry_after`](crate::HandlerError::retry_after), the
-    ///   time counts from the end of that wait, until the message is an hour old.
+    /// - After [`postpone`](crate::HandlerError::postpone), [`retry_after`](crate::HandlerError::retry_after) or
+    ///   [`too_early`](crate::HandlerError::too_early), the time counts from the end of that wait, until the message is
+    ///   an hour old.
     /// - Of an ordering key, only the first message is judged.
     /// - A paused consumer has its own alert.
     ///

@@ -75,9 +75,10 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// # Ordering
 ///
-/// Records with the same key are handled sequentially. Records with different keys, or without a key, can run
-/// concurrently. Use [`ordered_by_partition`](Self::ordered_by_partition) to preserve the order of a whole partition. A
-/// handler's `order_by` option overrides both.
+/// Records with the same key [run in order](crate::guide::ordering#ordering-keys), also through retries and rebalances.
+/// Records with different keys, or without a key, can run concurrently. Use
+/// [`ordered_by_partition`](Self::ordered_by_partition) to preserve the order of a whole partition. A handler's
+/// `order_by` option overrides both.
 ///
 /// # Retries and redelivery
 ///
@@ -230,8 +231,8 @@ impl KafkaSource {
 
     /// Handles all records of a partition in order, regardless of their keys.
     ///
-    /// Each record starts after the previous one has finished or was parked in the database. By default, only records
-    /// with the same key are ordered.
+    /// Each record starts after the previous one was processed or dead-lettered, so a retry delays its whole partition.
+    /// By default, only records with the same key are ordered.
     ///
     /// [`Envelope::key`] becomes `topic/partition`, and the record's own key moves to the
     /// header `kafka-key`.

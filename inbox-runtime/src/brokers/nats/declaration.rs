@@ -118,9 +118,9 @@ impl ConsumerDeclaration {
 
     /// Sets how many messages may be unacked at a time, across all processes.
     ///
-    /// At this limit, the server delivers no new messages. Messages that wait in the server for a delayed retry count
-    /// toward it. It must be at least [the source's prefetch](crate::SourceConfig::prefetch). Defaults to the server's
-    /// default of 1000.
+    /// At this limit, the server delivers no new messages. It must be at least
+    /// [the source's prefetch](crate::SourceConfig::prefetch), and must be 1 to
+    /// [keep the order](crate::guide::ordering#sources-that-keep-the-order). Defaults to the server's default of 1000.
     ///
     /// # Examples
     ///
