@@ -207,7 +207,7 @@ impl Queue {
         expiring.chain(delayed).min()
     }
 
-    /// Returns messages to the front, in order. Returns `true` if the delivery limit dropped any.
+    /// Returns messages to the front, in the order of their publication. Returns `true` if the delivery limit dropped any.
     fn requeue(&mut self, messages: Vec<Message>) -> bool {
         let mut dropped = false;
         for message in messages.into_iter().rev() {
@@ -218,7 +218,10 @@ impl Queue {
                 dropped = true;
                 self.dropped.push(message.envelope);
             } else {
-                self.ready.push_front(message);
+                let is_earlier =
+                    |other: &&Message| other.deliveries > 0 && other.copy < message.copy;
+                let position = self.ready.iter().take_while(is_earlier).count();
+                self.ready.insert(position, message);
             }
         }
         dropped
