@@ -22,7 +22,8 @@ pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 ///
 /// The `?` operator converts any error into a `HandlerError`, and the message is then retried according to the retry
 /// policy. Use [`retry_after`](Self::retry_after) to wait longer, [`postpone`](Self::postpone) to wait without counting
-/// an attempt, or [`reject`](Self::reject) to dead-letter the message.
+/// an attempt, [`too_early`](Self::too_early) to let later messages pass, or [`reject`](Self::reject) to dead-letter
+/// the message.
 ///
 /// Any owned value that converts into [`BoxError`] converts into this type, including `anyhow::Error`,
 /// `eyre::Report` and strings. Like the first two, it therefore cannot implement [`Error`] itself. It dereferences to
@@ -101,6 +102,8 @@ pub enum ErrorAction {
     Postpone(Duration),
     /// Dead-letters the message immediately. See [`HandlerError::reject`].
     Reject,
+    /// Like `RetryAfter`, but later messages with the same ordering key pass. See [`HandlerError::too_early`].
+    TooEarly(Duration),
 }
 
 impl HandlerError {
@@ -117,12 +120,13 @@ impl HandlerError {
         source.into()
     }
 
-    /// The maximum delay of [`retry_after`](Self::retry_after) and [`postpone`](Self::postpone): ten years.
+    /// The maximum delay that an error can ask for: ten years.
     pub const MAX_DELAY: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
     /// Creates an error that retries the message no earlier than `delay` from now.
     ///
-    /// The failure counts as an attempt. The delay is capped at [`MAX_DELAY`](Self::MAX_DELAY).
+    /// The failure counts as an attempt, and later messages with the same ordering key wait too. The delay is capped at
+    /// [`MAX_DELAY`](Self::MAX_DELAY).
     ///
     /// # Examples
     ///
@@ -136,10 +140,29 @@ impl HandlerError {
         source.into().marked(ErrorAction::RetryAfter(delay))
     }
 
+    /// Creates an error for a message that needs another one first. Later messages with its ordering key pass it.
+    ///
+    /// The message loses its place in the order for good, in inline and in stored mode. Otherwise this works like
+    /// [`retry_after`](Self::retry_after). It counts as an attempt, so the wait ends in a dead letter if the other
+    /// message never comes. That dead letter blocks no key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # use std::time::Duration;
+    /// let error = HandlerError::too_early(Duration::from_secs(5), "the payment is not authorized yet");
+    /// assert_eq!(error.delay(), Some(Duration::from_secs(5)));
+    /// ```
+    pub fn too_early(delay: Duration, source: impl Into<Self>) -> Self {
+        source.into().marked(ErrorAction::TooEarly(delay))
+    }
+
     /// Creates an error that runs the message again after `delay`, without counting an attempt.
     ///
-    /// Use it when the message is waiting for something, such as an earlier event. The transaction is rolled back, and
-    /// the message waits in the database. It can be postponed any number of times, and is never dead-lettered for that.
+    /// Use it when the message is waiting for something, such as an approval. The transaction is rolled back, and the
+    /// message waits in the database. It can be postponed any number of times, and is never dead-lettered for that.
+    /// Later messages with its ordering key wait too, so use [`too_early`](Self::too_early) to wait for one of them.
     /// The delay is at least 100 milliseconds, and at most [`MAX_DELAY`](Self::MAX_DELAY).
     ///
     /// # Examples
@@ -147,7 +170,7 @@ impl HandlerError {
     /// ```
     /// # use inbox_core::*;
     /// # use std::time::Duration;
-    /// let error = HandlerError::postpone(Duration::from_secs(30), "the order has not arrived yet");
+    /// let error = HandlerError::postpone(Duration::from_secs(30), "the order is not approved yet");
     /// assert_eq!(error.delay(), Some(Duration::from_secs(30)));
     /// ```
     pub fn postpone(delay: Duration, source: impl Into<Self>) -> Self {
@@ -175,11 +198,13 @@ impl HandlerError {
         self.0.0.action
     }
 
-    /// Returns the delay that was passed to [`retry_after`](Self::retry_after) or [`postpone`](Self::postpone), if any.
+    /// Returns the delay that this error asks for, if any.
     #[must_use]
     pub const fn delay(&self) -> Option<Duration> {
         match self.0.0.action {
-            ErrorAction::RetryAfter(delay) | ErrorAction::Postpone(delay) => Some(delay),
+            ErrorAction::RetryAfter(delay)
+            | ErrorAction::TooEarly(delay)
+            | ErrorAction::Postpone(delay) => Some(delay),
             ErrorAction::Retry | ErrorAction::Reject => None,
         }
     }

@@ -14,7 +14,8 @@ pub struct Capabilities {
     /// The maximum delay that the broker can apply to a redelivery.
     ///
     /// The adapter must support every delay from zero to this value, and rounds up if the broker only has fixed
-    /// intervals. If this is `None`, the inbox keeps the message in memory or in the database until it is due.
+    /// intervals. The inbox asks only a [sender](Peer::Sender) for a delay. A broker's message waits in memory or in
+    /// the database until it is due.
     pub max_delay: Option<Duration>,
     /// Whether a nack counts toward a limit at which the broker drops or moves the message.
     pub counts_nacks: bool,
@@ -46,9 +47,13 @@ pub struct Capabilities {
     /// Whether the unsettled messages of a lost or stopped assignment are redelivered in order, and before any later
     /// message with the same key. This assumes that one process reads the queue or partition.
     ///
-    /// If this is `false`, the inbox warns at startup about stored handlers that have an ordering key.
+    /// If neither this nor [`reorders`](Self::reorders) is set, the order is unknown, and the inbox warns at startup
+    /// about handlers that have an ordering key.
     pub redelivers_in_order: bool,
-    /// The settings that would make the broker redeliver in order, as an instruction for that warning.
+    /// Whether the source is known not to [redeliver in order](Self::redelivers_in_order). `build()` then rejects
+    /// handlers that have an ordering key, unless the application says that the source's order does not matter.
+    pub reorders: bool,
+    /// The settings that would make the broker redeliver in order, as an instruction for that warning or error.
     pub order_remedy: Option<&'static str>,
     /// How long after the first delivery the broker can deliver a message again, even if it was acked.
     ///
@@ -85,6 +90,7 @@ impl Capabilities {
             acks_in_order: false,
             orders_by_key: false,
             redelivers_in_order: false,
+            reorders: false,
             order_remedy: None,
             redelivery_window: None,
             redelivery_setting: None,
@@ -178,6 +184,20 @@ impl Capabilities {
         self
     }
 
+    /// Sets whether the source is known not to redeliver in order. Defaults to `false`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let is_fifo = false;
+    /// let capabilities = inbox_core::adapter::Capabilities::new().redelivers_in_order(is_fifo).reorders(!is_fifo);
+    /// ```
+    #[must_use]
+    pub const fn reorders(mut self, reorders: bool) -> Self {
+        self.reorders = reorders;
+        self
+    }
+
     /// Sets the instruction that would make the broker redeliver in order, such as "use a FIFO queue".
     #[must_use]
     pub const fn order_remedy(mut self, remedy: &'static str) -> Self {
@@ -236,8 +256,7 @@ pub struct ConsumerLimits {
     pub prefetch: NonZeroUsize,
     /// The longest `timeout` of the handlers that listen to the source.
     pub max_timeout: Duration,
-    /// The largest `max_attempts` of the handlers that listen to the source. A handler without that option counts as 5,
-    /// because its messages are parked in the database after five deliveries.
+    /// The largest `max_attempts` of the handlers that listen to the source. A handler without that option counts as 5.
     pub max_attempts: u32,
     /// The redelivery window that the application has declared for the source, if any.
     ///

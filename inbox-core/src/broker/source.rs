@@ -33,11 +33,10 @@ use crate::message::{Envelope, Place};
 /// expires. This includes messages that the client library buffered but never yielded.
 ///
 /// **Expect explicit nacks.** Many brokers do not redeliver an unacknowledged message while the connection is open. The
-/// runtime therefore acks each delivery, nacks it, or retries it from memory. It nacks only if the broker supports a
-/// [delay](Capabilities::max_delay), when half of the [settle window](Capabilities::settle_window) has passed, or at
-/// shutdown. If the broker [counts nacks](Capabilities::counts_nacks), the inbox does not nack because of an outage
-/// or because a copy is in flight elsewhere. A nack is never a rejection. The inbox stores its own dead letters, so the
-/// adapter must never tell the broker to drop or move a message.
+/// runtime therefore acks each delivery, nacks it, or retries it from memory. It nacks a broker's delivery only when
+/// half of the [settle window](Capabilities::settle_window) has passed, at a pause, or at shutdown. A nack is never a
+/// rejection. The inbox stores its own dead letters, so the adapter must never tell the broker to drop or move a
+/// message.
 ///
 /// **Report delivery limits.** A broker's delivery count also increases when a connection drops, so it is never
 /// compared with `max_attempts`. The inbox uses the count and the [`redelivered`](Delivery::redelivered) flag to
@@ -69,9 +68,9 @@ use crate::message::{Envelope, Place};
 /// nacked.
 ///
 /// **Leave ordering to the inbox.** If the source sets [`orders_by_key`](Capabilities::orders_by_key), messages with
-/// the same [`Envelope::key`](crate::Envelope::key) run sequentially within the process. A failure breaks this order:
-/// later messages overtake one that is waiting for a retry, and most brokers reorder a nacked message. Stored mode
-/// keeps the order through failures, provided that the source [redelivers in order](Capabilities::redelivers_in_order).
+/// the same [`Envelope::key`](crate::Envelope::key) run in the order in which the adapter yields them, also through
+/// retries. After the inbox has nacked one of them, it stops the assignment and opens the source again. The order then
+/// holds if the source [redelivers in order](Capabilities::redelivers_in_order).
 ///
 /// **Skip control records.** Settle the deletion markers and transaction markers that the server writes, and do not
 /// yield them.

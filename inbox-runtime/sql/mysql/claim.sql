@@ -1,9 +1,16 @@
--- The claim. A successful first delivery runs only the first two statements. See ../README.md for the format.
+-- The claim. A successful first delivery runs only `any_dead_letter`, `claim`, and `head` if it has an ordering key.
+-- See ../README.md for the format.
 
 -- name: any_dead_letter
 -- Returns a row if any of these messages has a dead letter. It runs just before the transaction. Inside a serializable
 -- one, it would lock a gap and block new dead letters until the handler ends.
-SELECT 1 FROM {dead_letters} WHERE message_id IN ({ids}) AND consumer_name = {consumer} LIMIT 1;
+SELECT NULL FROM {dead_letters} WHERE message_id IN ({ids}) AND consumer_name = {consumer} LIMIT 1;
+
+-- name: head
+-- Returns the first unfinished row of an inline message's ordering key. It also runs before the transaction, for the
+-- same reason.
+SELECT ordering_key, status, is_retry FROM {messages}
+WHERE consumer_name = {consumer} AND ordering_key = {key} AND status >= 'pending' ORDER BY status, id LIMIT 1;
 
 -- name: claim
 -- Claims messages. If one is a duplicate, the statement fails with error 1062, which does not abort the transaction.

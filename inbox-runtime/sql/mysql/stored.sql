@@ -21,11 +21,11 @@ VALUES {rows};
 
 -- name: store_row
 -- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
-({parameters}, 1, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), NULL, UTC_TIMESTAMP(6));
+({parameters}, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), NULL, UTC_TIMESTAMP(6));
 
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
-({parameters}, 1, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
+({parameters}, 0, '{status}', UTC_TIMESTAMP(6), UTC_TIMESTAMP(6),
     TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND,
     GREATEST(UTC_TIMESTAMP(6), TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND));
 

@@ -1,7 +1,7 @@
 -- The claim and the fence. See ../README.md for the format.
 --
--- A successful first delivery runs `claim` and `fence`. These statements use PREPARE, not the driver's cache, so that
--- they can share a round trip with BEGIN and COMMIT.
+-- A successful first delivery runs `claim` and `fence`, and `head` if it has an ordering key. These statements use
+-- PREPARE, not the driver's cache, so that they can share a round trip with BEGIN and COMMIT.
 --
 -- A placeholder that is named after a setting is the value that the pool gives it. If the pool does not set it, that is
 -- NULL, which makes `set_config` reset the setting. {citus_guard} is empty without Citus.
@@ -167,6 +167,16 @@ WHERE message_id = ANY ($1) AND consumer_name = $2
 UNION ALL
 SELECT message_id, 'parked', 0, 0 FROM {messages}
 WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status NOT IN ('done', 'dead', 'stopped');
+
+-- name: head
+-- Follows the claims of inline messages that keep the order of their keys $1. Returns the first unfinished row that the
+-- consumer $2 has under each of them.
+PREPARE {name} (text[], text) AS
+SELECT asked.key, head.status, head.is_retry FROM unnest((SELECT $1)) AS asked (key), LATERAL (
+    SELECT status, is_retry FROM {messages}
+    WHERE consumer_name = $2 AND ordering_key = asked.key AND status >= 'pending'
+    ORDER BY status, id LIMIT 1
+) AS head;
 
 -- name: existing
 -- Confirms duplicates. Returns the id, the payload hash, the age in microseconds and the type of each claim that

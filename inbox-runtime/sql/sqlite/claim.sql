@@ -1,4 +1,5 @@
--- The claim. A successful first delivery runs only the first statement. See ../README.md for the format.
+-- The claim. A successful first delivery runs only `claim`, and `head` if it has an ordering key.
+-- See ../README.md for the format.
 
 -- name: claim
 -- Claims messages, and returns a row for each new one.
@@ -28,6 +29,11 @@ EXISTS (SELECT 1 FROM {dead_letters}
 EXISTS (SELECT 1 FROM {messages}
     WHERE message_id = {new_claim}.message_id AND consumer_name = {new_claim}.consumer_name
     AND status NOT IN ('done', 'dead', 'stopped'))
+
+-- name: head
+-- Returns the first unfinished row of the ordering key $2 of an inline message.
+SELECT ordering_key, status, is_retry FROM {messages}
+WHERE consumer_name = $1 AND ordering_key = $2 AND status >= 'pending' ORDER BY status, id LIMIT 1;
 
 -- name: existing
 -- Confirms duplicates.

@@ -21,12 +21,12 @@ VALUES {rows};
 
 -- name: store_row
 -- A message that is due now. {status} is `waiting` if it has an ordering key, and otherwise `pending`.
-({parameters}, 1, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+({parameters}, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     NULL, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'));
 
 -- name: store_scheduled_row
 -- A message that is due {due} microseconds after 1970.
-({parameters}, 1, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
+({parameters}, 0, '{status}', strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
     strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch'),
     max(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch')));
 

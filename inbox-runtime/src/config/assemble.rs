@@ -240,10 +240,11 @@ fn route<Db: InboxDatabase>(
             config.ignored.clone()
         }),
         ignores_unknown_types: source.ignores_unknown_types,
+        is_unordered: source.is_unordered,
         varying_ids: ids.filter(|id| source.forgives_payloads(*id)).collect(),
         unrouted: Arc::new(Counters::new(alerts.about(Subject::source(name)))),
         released_at: watch::Sender::default(),
-        is_closed: false.into(),
+        closed: CancellationToken::new(),
     }
 }
 

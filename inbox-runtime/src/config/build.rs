@@ -239,6 +239,8 @@ fn source_checks<Db: InboxDatabase>(
         stored,
         retention: config.settings.retention.processed,
         wants_whole_history: source.wants_whole_history,
+        // Without a broker, the order is that of the caller, or of the process that stores the messages.
+        needs_order: source.broker.is_some() && !source.is_unordered,
         watermark: None,
         payload_limit: inspection.map(|inspection| PayloadLimit {
             database: Db::NAME,
@@ -252,7 +254,7 @@ fn source_checks<Db: InboxDatabase>(
 /// Returns the broker's settings, or the source's default capabilities if the broker is unavailable.
 async fn inspect_broker(source: &SourceConfig, checks: &SourceChecks) -> BrokerInfo {
     let Some(source) = &source.broker else {
-        return BrokerInfo::new(Capabilities::new().redelivers_in_order(source.is_local));
+        return BrokerInfo::new(Capabilities::new());
     };
     // These problems are already reported, and the broker's address may be one of them.
     if !source.problems().is_empty() {

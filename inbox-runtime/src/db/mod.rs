@@ -80,7 +80,7 @@ pub(crate) use startup::inspect::{Finding, InspectOptions, Inspection, Severity}
 pub use startup::migrate::MigrationError;
 pub(crate) use startup::migrate::migrations;
 pub(crate) use startup::trial::trial_claim;
-pub(crate) use tables::claim::{AttemptCounts, ExistingClaim, FoundClaim, StoredAs};
+pub(crate) use tables::claim::{AttemptCounts, ExistingClaim, FoundClaim, Head, StoredAs};
 pub use tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup};
 pub(crate) use tables::consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 pub(crate) use tables::dead_letters::DeadLetterRows;

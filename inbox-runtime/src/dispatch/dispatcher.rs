@@ -63,16 +63,32 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
     pub(super) fn submit(&self, job: Job<Db>) {
         submit(&self.queue, &self.to_store, job);
     }
+
+    /// Sends a job to the task that stores messages.
+    pub(super) fn store(&self, job: Job<Db>) {
+        store(&self.queue, &self.to_store, job);
+    }
 }
 
 fn submit<Db: InboxDatabase>(
     queue: &Queue<Job<Db>>,
     to_store: &UnboundedSender<Job<Db>>,
+    mut job: Job<Db>,
+) {
+    if job.skips_workers() {
+        return store(queue, to_store, job);
+    }
+    // The key's later jobs wait until this one is ahead of them again.
+    let _hold = job.hold.take();
+    queue.push(job);
+}
+
+fn store<Db: InboxDatabase>(
+    queue: &Queue<Job<Db>>,
+    to_store: &UnboundedSender<Job<Db>>,
     job: Job<Db>,
 ) {
-    if !job.skips_workers() {
-        queue.push(job);
-    } else if let Err(after_the_shutdown) = to_store.send(job) {
+    if let Err(after_the_shutdown) = to_store.send(job) {
         queue.push(after_the_shutdown.0);
     }
 }

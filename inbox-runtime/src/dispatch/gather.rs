@@ -1,7 +1,6 @@
 //! Takes jobs from the queue and forms a group. Nothing is written here.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use inbox_core::MessageId;
@@ -9,6 +8,7 @@ use smallvec::SmallVec;
 
 use super::dispatcher::{Dispatcher, Identity};
 use super::job::{Job, Status};
+use super::order;
 use super::queue::{InFlightGuard, Ordered as _, Taken};
 use super::wait::Wait;
 use crate::context::Permit;
@@ -48,17 +48,19 @@ pub(super) fn gather<Db: InboxDatabase>(
     mut job: Taken<Job<Db>>,
 ) -> Option<Work<Db>> {
     if job.is_revoked() {
+        order::revoke(&job);
         return None;
     }
     if !job.check_due() {
         return Some(Work::Settle(job));
     }
-    if job.is_to_be_stored() {
-        dispatcher.submit(job.release());
+    let is_closed = job.route.closed.is_cancelled();
+    if job.is_to_be_stored() && !(is_closed && job.shares_order_with_inline()) {
+        order::store(dispatcher, job);
         return None;
     }
-    if !job.has_pending_writes() {
-        if job.route.is_closed.load(Relaxed)
+    if job.is_to_be_stored() || !job.has_pending_writes() {
+        if is_closed
             || matches!(job.target.handler(), Some(it) if dispatcher.is_paused(it.spec.consumer))
         {
             job.status = Status::Held(Wait::Source(None));

@@ -5,7 +5,7 @@
 //!
 //! Leased rows pass through here too. A row records that it needs a transform, so a process without one releases it
 //! instead of running a handler. A message whose transform failed has no handler, and is dead-lettered or parked like
-//! any other such message, unless parking would break stored mode's order.
+//! any other such message, unless parking would break the order of a key.
 
 use std::collections::VecDeque;
 use std::iter::repeat_n;
@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use inbox_core::__internal::Mode;
 use inbox_core::Envelope;
 use smallvec::smallvec;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -233,9 +232,10 @@ async fn transform<Db: InboxDatabase>(
 
 /// Returns how long a delivery that cannot be transformed yet holds up its source, or `None` if it makes way.
 ///
-/// Stored mode keeps the order through failures, and without the transform the message's key is unknown. A leased row
-/// already has its place.
+/// A key keeps its order through failures, and without the transform the message's key is unknown. A leased row already
+/// has its place.
 fn hold_limit<Db: InboxDatabase>(route: &Route<Db>, receipt: &Receipt) -> Option<Duration> {
-    let holds = route.is_ordered(Mode::Stored) && receipt.row.is_none() && !receipt.is_revoked();
+    let is_ordered = route.ordered_handlers().next().is_some();
+    let holds = is_ordered && receipt.row.is_none() && !receipt.is_revoked();
     route.format.max_hold.filter(|_| holds)
 }

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 use inbox_core::MessageId;
 use inbox_core::outbox::AfterDeadLetter;
 
-use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
+use super::queue::{Class, Hold, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
 use super::wait::{DeliveryFacts, Wait};
-use crate::db::{FailureText, InboxDatabase, Received};
+use crate::db::{FailureText, InboxDatabase, Received, StoredKey};
 use crate::observe::{Origin, Setback};
 use crate::process::{
     Cause, Fault, Finished, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry,
@@ -24,6 +24,12 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(super) receipt: Arc<Receipt>,
     pub(crate) target: Target<Db>,
     pub(crate) ordering_key: Option<OrderingKey>,
+    /// The key of an inline delivery that later ones must not overtake.
+    kept_key: Option<StoredKey>,
+    /// Keeps those later ones waiting while the job is neither in the queue nor with a worker.
+    pub(super) hold: Option<Hold<Self>>,
+    /// Set if the job must be parked behind the rows of its key, with the number of later jobs that may go along.
+    pub(super) goes_behind: Option<usize>,
     /// The size of the largest group that the job may join. `None` for a [fresh](Self::is_fresh) job.
     pub(crate) group_limit: Option<usize>,
     /// Whether the message has waited for another try, wherever that was, or is replayed.
@@ -64,13 +70,16 @@ impl<Db: InboxDatabase> Job<Db> {
             .and_then(|waited| receipt.at.checked_sub(waited));
         let is_retry = match row {
             Some(row) => row.is_retry,
-            // No retry waits at a source without delays. Its redeliveries follow a restart, and keep their order.
-            None => receipt.is_redelivered && route.capabilities.max_delay.is_some(),
+            // No retry waits at a broker. Its redeliveries follow a restart, and keep their order.
+            None => receipt.is_redelivered && !receipt.is_from_broker(),
         };
-        let ordering_key = target.subscriber().and_then(|subscriber| {
-            let key = route.ordering_key(received.envelope(), target.id(), subscriber)?;
-            Some(OrderingKey::of(&key))
-        });
+        let key = target
+            .subscriber()
+            .and_then(|it| route.ordering_key(received.envelope(), target.id(), it));
+        let ordering_key = key.as_deref().map(OrderingKey::of);
+        let is_inline = target.handler().is_some_and(|it| !it.spec.is_stored());
+        let keeps_key = is_inline && target.id().is_some() && row.is_none() && route.has_order();
+        let kept_key = key.as_deref().filter(|_| keeps_key).map(StoredKey::new);
         let origin = match row {
             Some(row) => Origin::Row(row.age),
             None if receipt.is_from_broker() => Origin::Broker,
@@ -82,6 +91,9 @@ impl<Db: InboxDatabase> Job<Db> {
         Self {
             status: Status::Ready,
             ordering_key,
+            kept_key,
+            hold: None,
+            goes_behind: None,
             group_limit: runs_alone.then_some(1),
             is_retry,
             received,
@@ -103,6 +115,7 @@ impl<Db: InboxDatabase> Job<Db> {
             row,
             rerun: row.and_then(|row| row.kind.rerun()),
             blocks_ordering_key,
+            kept_key: self.kept_key.as_ref().filter(|_| !self.history.is_early),
             is_redelivered: self.receipt.is_redelivered,
             earlier_deliveries: self.receipt.earlier_deliveries,
             is_from_broker: self.receipt.is_from_broker(),
@@ -121,8 +134,13 @@ impl<Db: InboxDatabase> Job<Db> {
         }
     }
 
+    /// Returns the key under which later deliveries wait for this one.
+    pub(super) fn kept_key(&self) -> Option<&StoredKey> {
+        self.kept_key.as_ref().filter(|_| !self.history.is_early)
+    }
+
     fn blocks_ordering_key(&self) -> bool {
-        let Some(row) = self.row().filter(|row| row.kind.ordering_key().is_some()) else {
+        let Some(row) = self.row().filter(|row| row.kind.may_block_key()) else {
             return false;
         };
         let asks_to = |handler: &Arc<Registered<Db>>| {
@@ -162,12 +180,23 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Returns `true` if the job's source waits for a write that needs no handler: storing or dead-lettering it.
     pub(super) fn skips_workers(&self) -> bool {
-        self.is_to_be_stored() || (self.target.id().is_none() && self.row().is_none())
+        (self.is_to_be_stored() && !self.shares_order_with_inline())
+            || (self.target.id().is_none() && self.row().is_none())
     }
 
-    /// Returns `true` if the job is for a stored handler, and is not in the database yet.
+    /// Returns `true` if the job is for a stored handler or goes behind other rows, and is not in the database yet.
     pub(super) fn is_to_be_stored(&self) -> bool {
-        self.target.handler().is_some_and(|it| it.spec.is_stored()) && self.is_new()
+        let is_stored = self.target.handler().is_some_and(|it| it.spec.is_stored());
+        (is_stored && self.is_new()) || self.goes_behind.is_some()
+    }
+
+    /// Returns `true` if an inline handler of its consumer may have an earlier delivery of its key in the queue.
+    pub(super) fn shares_order_with_inline(&self) -> bool {
+        let consumer = self.target.handler().map(|it| it.spec.consumer);
+        let mut ordered = self.route.ordered_handlers();
+        self.ordering_key.is_some()
+            && self.row().is_none()
+            && ordered.any(|spec| !spec.is_stored() && Some(spec.consumer) == consumer)
     }
 
     /// Returns `true` if the job has not been tried before.
@@ -201,7 +230,7 @@ impl<Db: InboxDatabase> Job<Db> {
             return;
         };
         let setback = match cause {
-            Cause::Requeue | Cause::Regroup(_) => return,
+            Cause::Requeue | Cause::Regroup(_) | Cause::Behind(_) | Cause::Draining => return,
             // Without an error in its row, a job that every deploy interrupts would always be in its first run.
             Cause::Aborted => {
                 self.history.last_error = Some(FailureText::new("a shutdown aborted the handler"));
@@ -246,6 +275,10 @@ impl<Db: InboxDatabase> Job<Db> {
         let delay = match cause {
             Cause::Requeue => return,
             Cause::Regroup(limit) => return self.group_limit = Some(limit),
+            Cause::Behind(followers) => return self.goes_behind = Some(followers),
+            Cause::Draining if self.facts().is_out_of_time(&self.route.capabilities) => {
+                return self.goes_behind = Some(usize::MAX);
+            }
             _ => self.history.next_delay(retry),
         };
         let until = Instant::now() + delay;
@@ -277,7 +310,7 @@ impl<Db: InboxDatabase> Job<Db> {
             age: self.receipt.at.elapsed(),
             earlier_deliveries: self.receipt.earlier_deliveries,
             uncounted_tries: self.history.uncounted_tries,
-            has_other_consumers: self.receipt.jobs > 1,
+            is_in_the_way: self.receipt.slot.is_scarce(),
             has_pending_writes: self.has_pending_writes(),
             is_row,
             is_invalid: !has_id,
@@ -314,6 +347,10 @@ impl<Db: InboxDatabase> Ordered for Job<Db> {
 
     fn ordering_key(&self) -> Option<OrderingKey> {
         self.ordering_key
+    }
+
+    fn arrived_at(&self) -> Option<Instant> {
+        self.row().is_none().then_some(self.receipt.at)
     }
 
     fn tenant(&self) -> Option<&str> {

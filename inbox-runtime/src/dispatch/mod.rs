@@ -9,7 +9,7 @@
 //! A delivery that runs no handler skips the queue. The intake acks it if its type is ignored, and otherwise sends it
 //! to `stored/store.rs`.
 //!
-//! `wait.rs` decides where a retry waits. `breaker/` adds the circuit breaker.
+//! `wait.rs` decides where a retry waits, and `order.rs` keeps later messages from overtaking it. `breaker/` adds the circuit breaker.
 
 mod backlog;
 mod breaker;
@@ -18,6 +18,7 @@ mod dispatcher;
 mod gather;
 mod intake;
 mod job;
+mod order;
 mod prefetch;
 mod queue;
 mod receipt;

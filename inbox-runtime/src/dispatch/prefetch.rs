@@ -10,6 +10,19 @@ pub(crate) struct Prefetch {
     size: u32,
 }
 
+/// A delivery's place in the prefetch.
+pub(crate) struct Slot {
+    permit: OwnedSemaphorePermit,
+    of: u32,
+}
+
+impl Slot {
+    /// Returns `true` if more than half of the prefetch is in use. Some brokers send more only once that half is free.
+    pub(super) fn is_scarce(&self) -> bool {
+        self.permit.semaphore().available_permits() < self.of.div_ceil(2) as usize
+    }
+}
+
 impl Prefetch {
     pub(crate) fn new(size: NonZeroUsize) -> Self {
         let size = u32::try_from(size.get().min(Semaphore::MAX_PERMITS)).unwrap_or(u32::MAX);
@@ -18,8 +31,12 @@ impl Prefetch {
     }
 
     /// Waits for a free slot. Never returns `None`, because the semaphore is never closed.
-    pub(crate) async fn slot(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.slots).acquire_owned().await.ok()
+    pub(crate) async fn slot(&self) -> Option<Slot> {
+        let permit = Arc::clone(&self.slots).acquire_owned().await.ok()?;
+        Some(Slot {
+            permit,
+            of: self.size,
+        })
     }
 
     pub(crate) async fn all_settled(&self) {

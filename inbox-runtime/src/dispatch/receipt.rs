@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use inbox_core::Envelope;
 use inbox_core::adapter::{Delivery, Disposition, Peer, Settle, SettleToken};
-use tokio::sync::OwnedSemaphorePermit;
 
+use super::prefetch::Slot;
 use crate::process::{LeasedRow, Revocable};
 
 pub(crate) struct Receipt {
@@ -15,8 +15,7 @@ pub(crate) struct Receipt {
     pub(super) peer: Peer,
     pub(super) settle: Arc<dyn Settle>,
     pub(super) token: SettleToken,
-    /// The delivery's place in the prefetch.
-    pub(super) slot: OwnedSemaphorePermit,
+    pub(super) slot: Slot,
     /// `None` unless the message was leased from the database.
     pub(super) row: Option<Arc<LeasedRow>>,
     pub(super) is_redelivered: bool,
@@ -32,7 +31,7 @@ impl Receipt {
         delivery: Delivery,
         peer: Peer,
         settle: Arc<dyn Settle>,
-        slot: OwnedSemaphorePermit,
+        slot: Slot,
         row: Option<Arc<LeasedRow>>,
     ) -> (Envelope, Self) {
         let earlier_deliveries = delivery.earlier_deliveries.unwrap_or(0);

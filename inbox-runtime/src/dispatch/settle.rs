@@ -14,6 +14,7 @@ use smallvec::SmallVec;
 
 use super::dispatcher::Dispatcher;
 use super::job::{Job, Status};
+use super::order;
 use super::queue::Taken;
 use super::receipt::Receipt;
 use super::wait::{Wait, must_park, wait_for};
@@ -55,16 +56,22 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         } = self.dispatcher;
         let (mut requeued, mut nacked) = (Vec::new(), Vec::new());
         let max_in_memory = cx.settings.retry.max_delay_in_memory;
-        for job in jobs {
-            let source = &job.route.capabilities;
+        for mut job in jobs {
             let wait = match job.status {
                 Status::Finished => {
+                    job.hold = None;
                     self.finished.push(job.release());
                     continue;
                 }
                 Status::Waiting { until, cause } => {
                     let delay = until.saturating_duration_since(Instant::now());
-                    wait_for(cause, delay, source, job.facts(), max_in_memory)
+                    wait_for(
+                        cause,
+                        delay,
+                        &job.route.capabilities,
+                        job.facts(),
+                        max_in_memory,
+                    )
                 }
                 Status::Held(wait) => wait,
                 Status::Ready => {
@@ -72,9 +79,10 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                     continue;
                 }
             };
+            let job = order::leave(job, wait);
             match wait {
-                Wait::Source(delay) => nacked.push((job.release(), delay)),
-                Wait::Memory(delay) => delayed.push(job.release(), delay),
+                Wait::Source(delay) => nacked.push((job, delay)),
+                Wait::Memory(delay) => delayed.push(job, delay),
             }
         }
         while let Some(job) = requeued.pop() {
@@ -120,6 +128,15 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
     pub(crate) async fn record(&mut self, job: &mut Job<Db>, id: &MessageId, outcome: Outcome) {
         job.observe(outcome);
         self.dispatcher.breakers.record(job, outcome);
+        // The key of a row that came too early has a new head, which may be older than the polls' position.
+        if job.history.is_early
+            && job
+                .row()
+                .is_some_and(|row| row.kind.ordering_key().is_some())
+        {
+            self.dispatcher.backlog.needs_full_poll.raise();
+            self.dispatcher.backlog.scheduled.notify_one();
+        }
         match self.parking_delay(job, outcome) {
             Some(delay) => self.park(job, id, delay).boxed().await,
             None => job.record(Some(id), outcome),

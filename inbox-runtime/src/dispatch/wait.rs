@@ -10,9 +10,8 @@ use crate::process::{Cause, DEFAULT_MAX_ATTEMPTS, Fault};
 /// The maximum delay for which an HTTP request is kept waiting.
 const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
 
-/// A failed message that would wait longer is parked. At its source, an operator cannot see or retry it, and it may
-/// count against a limit of unacknowledged messages, such as JetStream's `max_ack_pending`.
-const MAX_DELAY_AT_SOURCE: Duration = Duration::from_secs(8);
+/// A failed request that would wait longer is parked, because its sender may give up.
+const MAX_DELAY_AT_SENDER: Duration = Duration::from_secs(8);
 
 /// Where a message waits if it is not parked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +29,8 @@ pub(super) struct DeliveryFacts {
     pub(super) age: Duration,
     pub(super) earlier_deliveries: u32,
     pub(super) uncounted_tries: u32,
-    pub(super) has_other_consumers: bool,
+    /// Whether its source is short of room for other deliveries.
+    pub(super) is_in_the_way: bool,
     /// Whether this process holds state that a nack would lose.
     pub(super) has_pending_writes: bool,
     /// Whether it was leased from the database.
@@ -51,8 +51,7 @@ pub(super) fn must_park(
     delivery: DeliveryFacts,
     max_in_memory: Duration,
 ) -> bool {
-    let is_preferred =
-        !delivery.is_row && prefers_database(cause, delay, source.peer, max_in_memory);
+    let is_preferred = !delivery.is_row && prefers_database(cause, delay, source.peer, delivery);
     let fits_memory = delay <= max_in_memory && delay < delivery.time_left(source);
     let fits_elsewhere = fits_memory || fits_source(cause, delay, source, delivery);
     // Once a row's message has a handler and an id, it must wait under them, or it would be routed again.
@@ -97,57 +96,53 @@ const fn allows_parking(cause: Cause) -> bool {
 }
 
 /// Returns `true` if a message should be parked even though it could wait elsewhere.
-fn prefers_database(cause: Cause, delay: Duration, peer: Peer, max_in_memory: Duration) -> bool {
+fn prefers_database(cause: Cause, delay: Duration, peer: Peer, delivery: DeliveryFacts) -> bool {
     match cause {
         // A webhook sender gives up after a few errors, and a delay that the handler asked for is not an error.
         Cause::Failed {
             attempts,
             chose_delay,
         } if peer == Peer::Sender => {
-            chose_delay || attempts >= DEFAULT_MAX_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SOURCE
+            chose_delay || attempts >= DEFAULT_MAX_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SENDER
         }
-        // The message keeps its place at the broker through all of its delays, not only through this one.
-        Cause::Failed { attempts, .. } => {
-            delay > max_in_memory && delay.saturating_mul(attempts) > MAX_DELAY_AT_SOURCE
-        }
-        // A broker may count a delayed message against its limit of unacknowledged ones.
+        // These last for a while, and operators must be able to see the message.
         Cause::Postponed(Fault::Connection | Fault::Schema | Fault::NotReady | Fault::Deploy) => {
             true
         }
         // The message has already failed, so an operator must be able to find it and dead-letter it without the hook.
         Cause::Postponed(Fault::Hook) => true,
-        _ => false,
+        // The next message would fail in the same way, and so would parking.
+        Cause::Postponed(Fault::Outage) => false,
+        _ => peer == Peer::Broker && delivery.is_in_the_way,
     }
 }
 
+/// Returns `true` if a row can wait in its table, or a request at its sender.
+///
+/// A broker's message never waits at the broker. Later messages would overtake it there, operators could not see it,
+/// and it may count against a limit, such as JetStream's `max_ack_pending`.
 fn fits_source(
     cause: Cause,
     delay: Duration,
     source: &Capabilities,
     delivery: DeliveryFacts,
 ) -> bool {
-    is_nack_free(cause, source, delivery) && source.max_delay >= Some(delay)
-}
-
-/// Returns `true` if the source can take the delivery back at no cost.
-fn is_nack_free(cause: Cause, source: &Capabilities, delivery: DeliveryFacts) -> bool {
-    // A nack also affects the other consumers, but a sender cannot be kept waiting for them.
-    if delivery.has_other_consumers && source.peer == Peer::Broker {
-        return false;
-    }
-    match cause {
-        Cause::Failed { .. } => delivery.has_deliveries_left(source),
-        // Only this process counts these, to notice when they persist.
-        Cause::Fault(Fault::Conflict | Fault::Connection) => false,
-        // A broker that counts nacks would eventually drop a message that is not at fault.
-        _ => !source.counts_nacks,
-    }
+    // Only this process counts these, to notice when they persist.
+    let is_counted_here = matches!(cause, Cause::Fault(Fault::Conflict | Fault::Connection));
+    (delivery.is_row || source.peer == Peer::Sender)
+        && !is_counted_here
+        && source.max_delay >= Some(delay)
 }
 
 impl DeliveryFacts {
     /// Returns `true` if the ack deadline is near and no redeliveries remain.
     pub(super) fn must_be_acked(self, source: &Capabilities) -> bool {
-        self.time_left(source).is_zero() && !self.has_deliveries_left(source)
+        self.is_out_of_time(source) && !self.has_deliveries_left(source)
+    }
+
+    /// Returns `true` if the ack deadline is too near for a wait in memory.
+    pub(super) fn is_out_of_time(self, source: &Capabilities) -> bool {
+        self.time_left(source).is_zero()
     }
 
     /// Returns `true` if it may be nacked once more. A broker that counts nacks is assumed to allow a few.
@@ -191,9 +186,8 @@ mod tests {
 
         let first = DeliveryFacts::default();
         let aged = |age| DeliveryFacts { age: secs(age), ..first };
-        let last = DeliveryFacts { earlier_deliveries: DEFAULT_MAX_ATTEMPTS - 1, ..first };
         let persistent = DeliveryFacts { uncounted_tries: PERSISTENT_AFTER, ..first };
-        let shared = DeliveryFacts { has_other_consumers: true, ..first };
+        let crowding = DeliveryFacts { is_in_the_way: true, ..first };
         let unwritten = DeliveryFacts { has_pending_writes: true, ..first };
         let row = DeliveryFacts { is_row: true, ..first };
         let identified = DeliveryFacts { is_newly_identified: true, ..row };
@@ -202,28 +196,24 @@ mod tests {
             (failed(1),             5,   no_delays, first,      memory(5)),
             (failed(1),             6,   no_delays, first,      parked),
             (failed(1),             3,   no_delays, aged(28),   parked),
-            (failed(1),             8,   counting,  first,      source(8)),
-            (failed(1),             9,   counting,  first,      parked),
-            (failed(2),             5,   counting,  first,      source(5)),
-            (failed(2),             6,   counting,  first,      parked),
-            (failed(1),             1,   counting,  last,       memory(1)),
-            (failed(1),             8,   counting,  last,       parked),
-            (failed(1),             1,   free,      shared,     memory(1)),
-            (failed(1),             1,   free,      unwritten,  memory(1)),
+            (failed(1),             5,   counting,  first,      memory(5)),
+            (failed(1),             6,   counting,  first,      parked),
+            (failed(1),             1,   free,      first,      memory(1)),
+            (failed(1),             1,   free,      crowding,   parked),
+            (failed(1),             1,   sender,    unwritten,  memory(1)),
             (failed(1),             9,   free,      row,        source(9)),
             (failed(1),             1,   free,      identified, parked),
-            (retry_after,           8,   counting,  first,      source(8)),
-            (retry_after,           9,   counting,  first,      parked),
-            (retry_after,           9,   free,      first,      parked),
+            (retry_after,           5,   counting,  first,      memory(5)),
+            (retry_after,           6,   free,      first,      parked),
 
-            (fault(Conflict),       1,   free,      first,      memory(1)),
-            (fault(Connection),     1,   free,      first,      memory(1)),
-            (fault(OwnStatement),   30,  free,      first,      source(30)),
-            (fault(OwnStatement),   30,  counting,  first,      memory(5)),
+            (fault(Conflict),       1,   free,      crowding,   memory(1)),
+            (fault(Connection),     1,   free,      row,        memory(1)),
+            (fault(OwnStatement),   30,  free,      row,        source(30)),
+            (fault(OwnStatement),   30,  free,      first,      memory(5)),
             (UnknownCommit,         3,   no_delays, aged(28),   memory(2)),
             (UnknownCommit,         3,   no_delays, aged(30),   nacked),
-            (Postponed(Outage),     30,  free,      first,      source(30)),
-            (Postponed(Outage),     1,   counting,  first,      memory(1)),
+            (Postponed(Conflict),   1,   counting,  crowding,   parked),
+            (Postponed(Outage),     1,   counting,  crowding,   memory(1)),
             (Postponed(Outage),     30,  counting,  first,      parked),
             (Postponed(Connection), 1,   free,      first,      parked),
             (Postponed(Hook),       1,   free,      first,      parked),
@@ -232,7 +222,7 @@ mod tests {
             (Postponed(Deploy),     1,   free,      row,        source(1)),
             (Aborted,               1,   counting,  unwritten,  nacked),
 
-            (failed(3),             1,   sender,    shared,     source(1)),
+            (failed(3),             1,   sender,    crowding,   source(1)),
             (failed(4),             1,   sender,    first,      parked),
             (failed(1),             9,   sender,    first,      parked),
             (retry_after,           1,   sender,    first,      parked),

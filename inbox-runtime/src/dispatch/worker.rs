@@ -14,7 +14,7 @@ use super::queue::Taken;
 use super::settle::Settler;
 use crate::context::SessionPurpose;
 use crate::db::InboxDatabase;
-use crate::process::{Group, GroupClaims, Lookahead, claims, process};
+use crate::process::{Group, GroupClaims, Lookahead, ToClaim, claims, process};
 
 /// Works until the shutdown. Returns the number of handlers that the shutdown dropped.
 pub(crate) async fn run_worker<Db: InboxDatabase>(
@@ -60,11 +60,14 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         if let Some(delay) = park_until.and_then(|at| at.checked_duration_since(Instant::now())) {
             return settler.park(&mut first.job, &first.id, delay).boxed().await;
         }
-        // If the consumer is paused or its breaker opens while the group waits, `gather` must decide again.
+        // If the consumer is paused, its source closes or its breaker opens while the group waits, `gather` must decide
+        // again.
         let (dispatcher, must_run) = (self.dispatcher, first.job.has_pending_writes());
         let guard = dispatcher.breakers.guard(&first.job);
-        let may_start =
-            &|| must_run || !(guard.has_opened() || dispatcher.is_paused(handler.spec.consumer));
+        let route = Arc::clone(&first.job.route);
+        let is_stopped =
+            || route.closed.is_cancelled() || dispatcher.is_paused(handler.spec.consumer);
+        let may_start = &|| must_run || !(guard.has_opened() || is_stopped());
         let lookahead = &mut Reservation {
             dispatcher,
             worker: self.number,
@@ -128,7 +131,13 @@ struct Reservation<'w, Db: InboxDatabase> {
 impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
     fn reserve(&mut self) -> Option<GroupClaims<'_>> {
         let Dispatcher { cx, queue, .. } = self.dispatcher;
-        let mut next = match gather(self.dispatcher, self.worker, queue.try_take(self.worker)?)? {
+        let job = queue.try_take(self.worker)?;
+        // It must not be stored before the current group, which may have its key, has committed.
+        if job.is_to_be_stored() {
+            queue.put_back(job);
+            return None;
+        }
+        let mut next = match gather(self.dispatcher, self.worker, job)? {
             Work::Group(next) => next,
             Work::Invalid(job, _) | Work::Settle(job) => {
                 queue.put_back(job);
@@ -147,7 +156,12 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
         let (handler, entries) = (&next.subscriber.handler, next.entries.iter());
         let messages = entries.map(|entry| {
             let key = handler.key(&entry.id, entry.job.created_at());
-            (key, entry.job.received.content(), entry.job.row())
+            ToClaim {
+                key,
+                content: entry.job.received.content(),
+                row: entry.job.row(),
+                kept_key: entry.job.kept_key(),
+            }
         });
         let is_from_broker = next
             .entries

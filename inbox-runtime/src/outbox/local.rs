@@ -298,6 +298,7 @@ async fn store<Db: InboxDatabase>(
         },
         ordering_key: local.key.as_ref(),
         not_before: None,
+        is_parked: false,
     }));
     let outcomes = session
         .messages()

@@ -122,6 +122,7 @@ fn interpret_error<Db: InboxDatabase>(
 pub(super) fn failure_of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerError) -> Failure {
     let kind = match cx.classifiers.action(error) {
         ErrorAction::RetryAfter(delay) => FailureKind::Handler(Some(delay)),
+        ErrorAction::TooEarly(delay) => FailureKind::TooEarly(delay),
         ErrorAction::Postpone(delay) => FailureKind::Postponed(delay),
         ErrorAction::Reject => FailureKind::Rejected,
         _ => FailureKind::Handler(None),

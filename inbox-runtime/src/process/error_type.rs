@@ -14,7 +14,13 @@ pub(super) const fn of_failure(failure: &Failure) -> Option<&'static str> {
         (FailureKind::Undecodable, _) => "undecodable",
         (FailureKind::Configuration, _) => "configuration",
         (FailureKind::Infrastructure, _) | (_, Some(_)) => "database",
-        (FailureKind::Handler(_) | FailureKind::Bug | FailureKind::Escaped, None) => "handler",
+        (
+            FailureKind::Handler(_)
+            | FailureKind::TooEarly(_)
+            | FailureKind::Bug
+            | FailureKind::Escaped,
+            None,
+        ) => "handler",
     })
 }
 
@@ -34,7 +40,7 @@ pub(super) fn of_outcome(outcome: Outcome) -> Option<&'static str> {
         Ok(Finished::DeadLetter(reason)) => Some(reason.as_str()),
         Ok(_)
         | Err(Cause::InProgressElsewhere | Cause::Requeue | Cause::Regroup(_))
-        | Err(Cause::Postponed(Fault::NotReady)) => None,
+        | Err(Cause::Behind(_) | Cause::Draining | Cause::Postponed(Fault::NotReady)) => None,
         Err(Cause::Failed { .. } | Cause::Postponed(Fault::Deploy)) => Some("handler"),
         Err(Cause::Rejected) => Some("rejected"),
         Err(Cause::Fault(Fault::Conflict)) => Some("conflict"),

@@ -8,7 +8,7 @@ use inbox_core::HandlerError;
 
 use super::outcome::{Fault, Retry};
 use super::taken_id::TakenBy;
-use crate::db::{FailureText, InboxDatabase, Session};
+use crate::db::{FailureText, Head, InboxDatabase, Session};
 
 pub(super) enum Abort<Db: InboxDatabase> {
     /// The transaction was rolled back, and only needs a retry.
@@ -52,6 +52,8 @@ pub(super) enum Blocked {
     Parked,
     /// It is below the watermark, so it may be a duplicate whose claim was purged.
     Late,
+    /// Its ordering key has unfinished rows.
+    Behind(Head),
     /// It has used up its attempts.
     Exhausted,
     Undecodable(FailureText),
@@ -71,6 +73,8 @@ pub(super) struct Failure {
 pub(super) enum FailureKind {
     /// The handler returned an error, and may have requested a delay.
     Handler(Option<Duration>),
+    /// The handler needs a later message first, and has requested a delay.
+    TooEarly(Duration),
     /// A permanent failure, such as a panic or a misuse of the transaction.
     Bug,
     /// The handler says that the message can never succeed.
@@ -95,6 +99,8 @@ pub(super) enum Class {
     Infrastructure(Fault),
     /// The code failed, but may succeed later. It may have requested a delay.
     Retryable(Option<Duration>),
+    /// Like `Retryable`, but it can only succeed after another message.
+    TooEarly(Duration),
     /// The code failed, and will probably fail again.
     Permanent,
     Undecodable,
@@ -118,6 +124,7 @@ pub(super) fn classify(kind: FailureKind, cause: Option<ErrorClass>) -> Class {
         (_, FailureKind::Escaped) => Class::Escaped,
         (_, FailureKind::Undecodable) => Class::Undecodable,
         (_, FailureKind::Postponed(delay)) => Class::Postponed(delay.min(HandlerError::MAX_DELAY)),
+        (_, FailureKind::TooEarly(delay)) => Class::TooEarly(delay.min(HandlerError::MAX_DELAY)),
         (_, FailureKind::Handler(Some(delay))) => {
             Class::Retryable(Some(delay.min(HandlerError::MAX_DELAY)))
         }
@@ -207,6 +214,7 @@ mod tests {
             (Kind::Handler(None),                Some(Statement), Permanent),
             (Kind::Handler(minute),              Some(Statement), Retryable(minute)),
             (Kind::Handler(Some(Duration::MAX)), None,            Retryable(Some(max))),
+            (Kind::TooEarly(Duration::MAX),      Some(Statement), Class::TooEarly(max)),
             (Kind::Bug,                          None,            Permanent),
             (Kind::Rejected,                     Some(Statement), Rejected),
             (Kind::Escaped,                      None,            Escaped),

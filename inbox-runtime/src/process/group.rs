@@ -17,8 +17,8 @@ use super::message::{LeasedRow, Message};
 use super::outcome::{Finished, Outcome, Retry};
 use crate::context::{Context, Permit};
 use crate::db::{
-    AttemptCounts, Begin, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, Content, HistoryLookup,
-    InboxDatabase, StoredAs,
+    AttemptCounts, Begin, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, Content, Head,
+    HistoryLookup, InboxDatabase, StoredAs, StoredKey,
 };
 use crate::observe::FailPoint;
 
@@ -58,6 +58,7 @@ pub(super) enum State {
 pub(super) struct Won {
     pub(super) counted: AttemptCounts,
     pub(super) kept: Option<StoredAs>,
+    pub(super) head: Option<Head>,
     pub(super) is_below_watermark: bool,
     /// Identifies the transaction after it has ended.
     pub(super) mark: ClaimMark,
@@ -102,22 +103,32 @@ impl Lookahead for NoLookahead {
     fn cancel(&mut self) {}
 }
 
-/// Builds the claims of a group from each message's key, content and leased row.
+/// The parts of a [`Message`] that its claim needs.
+pub(crate) struct ToClaim<'a> {
+    pub(crate) key: ClaimKey<'a>,
+    pub(crate) content: Content<'a>,
+    pub(crate) row: Option<&'a LeasedRow>,
+    pub(crate) kept_key: Option<&'a StoredKey>,
+}
+
+/// Builds the claims of a group.
 ///
 /// They are sorted by id, so that two transactions never deadlock on their claims. `is_first_delivery` says that a
 /// broker sent all of the messages for the first time, and that none has been tried.
 pub(crate) fn claims<'a, Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &'a Registered<Db>,
-    messages: impl Iterator<Item = (ClaimKey<'a>, Content<'a>, Option<&'a LeasedRow>)>,
+    messages: impl Iterator<Item = ToClaim<'a>>,
     is_first_delivery: bool,
 ) -> GroupClaims<'a> {
     let mut messages: SmallVec<[_; 4]> = messages.collect();
-    messages.sort_unstable_by_key(|(key, ..)| key.message_id);
-    let claim = |(key, content, row): (ClaimKey<'a>, Content<'a>, Option<&'a LeasedRow>)| {
+    messages.sort_unstable_by_key(|it| it.key.message_id);
+    let claim = |message: ToClaim<'a>| {
+        let (key, content, row) = (message.key, message.content, message.row);
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id.id());
         let mut claim = Claim::new(key, content).for_rerun(row.and_then(|row| row.kind.rerun()));
         claim.ordering_key = row.and_then(|row| Some(row.kind.ordering_key()?.as_str()));
+        claim.kept_key = message.kept_key.map(StoredKey::as_str);
         claim.looking_up(match row {
             None if is_first_delivery && !handler.always_reads_history => {
                 HistoryLookup::AnyDeadLetter
@@ -173,6 +184,7 @@ impl<'a> Member<'a> {
     pub(super) fn blocked(&self) -> Option<Blocked> {
         match self.stored_copy() {
             None | Some(Blocked::DeadLetter) if self.is_late() => Some(Blocked::Late),
+            None => self.won()?.head.map(Blocked::Behind),
             other => other,
         }
     }
@@ -182,11 +194,13 @@ impl<'a> Member<'a> {
             ClaimOutcome::Won {
                 counted,
                 kept,
+                head,
                 is_below_watermark,
                 mark,
             } => State::Won(Won {
                 counted,
                 kept,
+                head,
                 is_below_watermark,
                 mark,
             }),
@@ -342,7 +356,12 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
 
     pub(super) fn claims(&self, cx: &Context<Db>) -> GroupClaims<'a> {
         let members = self.members.iter();
-        let messages = members.map(|it| (it.key(self.handler), it.message.content, it.message.row));
+        let messages = members.map(|it| ToClaim {
+            key: it.key(self.handler),
+            content: it.message.content,
+            row: it.message.row,
+            kept_key: it.message.kept_key,
+        });
         let is_from_broker = self.members.iter().all(|it| it.message.is_from_broker);
         claims(cx, self.handler, messages, self.is_fresh && is_from_broker)
     }

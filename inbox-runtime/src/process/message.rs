@@ -9,7 +9,7 @@ use inbox_core::MessageId;
 
 use super::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::backoff::{self, PERSISTENT_AFTER};
-use crate::db::{ClaimMark, Content, Difference, FailureText, Lease, RowKind};
+use crate::db::{ClaimMark, Content, Difference, FailureText, Lease, RowKind, StoredKey};
 use crate::observe::{Counters, Event, HeldMessage, Setback};
 
 pub(crate) struct Message<'a> {
@@ -30,6 +30,8 @@ pub(crate) struct Message<'a> {
     pub(crate) rerun: Option<&'a str>,
     /// Whether dead-lettering this row blocks the rows behind it.
     pub(crate) blocks_ordering_key: bool,
+    /// The ordering key of an inline delivery that must not overtake that key's rows, and is parked as one of them.
+    pub(crate) kept_key: Option<&'a StoredKey>,
     /// Whether an earlier attempt may have started, and may have killed its process.
     pub(crate) is_redelivered: bool,
     pub(crate) earlier_deliveries: u32,
@@ -63,6 +65,7 @@ impl<'a> Message<'a> {
             row: None,
             rerun: None,
             blocks_ordering_key: false,
+            kept_key: None,
             is_redelivered: false,
             earlier_deliveries: 0,
             is_from_broker: false,
@@ -167,6 +170,7 @@ impl<'a> Message<'a> {
             Err(Cause::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
             Err(Cause::Rejected) => ("rejected", None),
             Err(Cause::Aborted | Cause::Requeue | Cause::Regroup(_)) => return,
+            Err(Cause::Behind(_) | Cause::Draining) => return,
         };
         if let Some(event) = event {
             self.counters.count(event);
@@ -201,12 +205,23 @@ pub(crate) struct History {
     pub(crate) conflicts: u32,
     /// The number of tries that failed through no fault of the message.
     pub(crate) uncounted_tries: u32,
+    /// Whether the handler has said that the message came too early, so that it has lost its ordering key.
+    pub(crate) is_early: bool,
+    pub(super) rows_ahead: Option<RowsAhead>,
     /// Whether the database is known to hold counts for the message.
     pub(super) has_counts: bool,
     /// Whether the database holds a counted start that has not been ended.
     pub(super) has_open_start: bool,
     /// The mark of a failed transaction that the handler may have committed itself.
     pub(super) in_doubt: Option<ClaimMark>,
+}
+
+/// The first rows of a message's ordering key, at the time when the message began to wait for them in memory.
+pub(super) struct RowsAhead {
+    pub(super) ids: Vec<i64>,
+    pub(super) since: Instant,
+    /// When a process was last seen to have the key's head.
+    pub(super) leased_at: Instant,
 }
 
 impl History {
@@ -231,6 +246,7 @@ impl History {
                 self.conflicts += 1;
                 backoff::conflict(self.conflicts)
             }
+            Cause::Draining => Duration::ZERO,
             _ => {
                 self.uncounted_tries = self.uncounted_tries.saturating_add(1);
                 backoff::temporary(self.uncounted_tries)

@@ -25,7 +25,7 @@ mod transform;
 
 pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
 pub(crate) use connection::{Connection, Turnstiles};
-pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, claims};
+pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, ToClaim, claims};
 pub(crate) use handler::{Registered, takes_type};
 pub(crate) use message::{History, LeasedRow, Message, Revocable};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};

@@ -50,6 +50,11 @@ pub(crate) enum Cause {
     Requeue,
     /// The message can run immediately, in a group of at most this size.
     Regroup(usize),
+    /// The message did not run, and must be parked behind the rows of its ordering key. Up to this many later messages
+    /// may be parked with it.
+    Behind(usize),
+    /// The message did not run, and waits for the rows of its ordering key, which are running.
+    Draining,
 }
 
 /// A cause of failure for which the message is not responsible.
@@ -77,6 +82,8 @@ impl Retry {
     /// Runs the message again immediately, in its own transaction.
     pub(crate) const ALONE: Self = Self::new(Cause::Regroup(1));
     pub(crate) const REQUEUE: Self = Self::new(Cause::Requeue);
+    /// Parks the message and all later ones of its ordering key.
+    pub(crate) const BEHIND: Self = Self::new(Cause::Behind(usize::MAX));
     pub(crate) const INFRASTRUCTURE: Self = Self::new(Cause::Fault(Fault::OwnStatement));
     pub(crate) const IN_PROGRESS_ELSEWHERE: Self = Self::new(Cause::InProgressElsewhere);
     pub(crate) const UNKNOWN_COMMIT: Self = Self::new(Cause::UnknownCommit);

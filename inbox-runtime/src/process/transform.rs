@@ -39,10 +39,12 @@ impl From<Failure> for TransformError {
             Class::Rejected => Self::Never(format!("the transform rejected the message: {why}")),
             Class::Permanent | Class::Undecodable | Class::Escaped => Self::Bug(why),
             Class::Infrastructure(_) | Class::Retryable(None) => Self::not_now(why),
-            Class::Retryable(Some(delay)) | Class::Postponed(delay) => Self::NotNow {
-                why,
-                delay: Some(delay.max(MIN_DELAY)),
-            },
+            Class::Retryable(Some(delay)) | Class::TooEarly(delay) | Class::Postponed(delay) => {
+                Self::NotNow {
+                    why,
+                    delay: Some(delay.max(MIN_DELAY)),
+                }
+            }
         }
     }
 }

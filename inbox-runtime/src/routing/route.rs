@@ -2,15 +2,15 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once};
 use std::time::{Instant, SystemTime};
 
-use inbox_core::__internal::{HandlerSpec, Mode, check_without_tenant, stored_id};
-use inbox_core::adapter::Capabilities;
+use inbox_core::__internal::{HandlerSpec, check_without_tenant, stored_id};
+use inbox_core::adapter::{Capabilities, Peer};
 use inbox_core::extract::{InvalidTenant, Tenant};
 use inbox_core::{Envelope, MessageId, Place};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::db::{Content, InboxDatabase, Recipients};
 use crate::observe::Counters;
@@ -49,14 +49,16 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) ignored: Arc<BTreeSet<String>>,
     /// Whether a new delivery of any other type is acknowledged without a handler too.
     pub(crate) ignores_unknown_types: bool,
+    /// Whether the application has said that the order of this source's messages does not matter.
+    pub(crate) is_unordered: bool,
     /// The `id` options of the handlers for which retries vary. `None` stands for the places of the source.
     pub(crate) varying_ids: Vec<Option<&'static Place>>,
     /// The counters for messages that no handler takes.
     pub(crate) unrouted: Arc<Counters>,
     /// When an operator last asked to end a transform's hold on the source.
     pub(crate) released_at: watch::Sender<Option<Instant>>,
-    /// Whether a pause has ended the assignment that this copy of the route belongs to. A resume does not reset it.
-    pub(crate) is_closed: AtomicBool,
+    /// Ends the assignment that this copy of the route belongs to, whose deliveries are then nacked instead of started.
+    pub(crate) closed: CancellationToken,
 }
 
 impl<Db: InboxDatabase> Clone for Route<Db> {
@@ -82,10 +84,11 @@ impl<Db: InboxDatabase> Route<Db> {
             recipients: self.recipients.clone(),
             ignored: Arc::clone(&self.ignored),
             ignores_unknown_types: self.ignores_unknown_types,
+            is_unordered: self.is_unordered,
             varying_ids: self.varying_ids.clone(),
             unrouted: Arc::clone(&self.unrouted),
             released_at: self.released_at.clone(),
-            is_closed: false.into(),
+            closed: CancellationToken::new(),
         }
     }
 
@@ -93,10 +96,16 @@ impl<Db: InboxDatabase> Route<Db> {
         self.subscribers.iter().map(|it| &it.handler)
     }
 
-    /// Returns `true` if a handler in this mode has ordering keys.
-    pub(crate) fn is_ordered(&self, mode: Mode) -> bool {
-        self.handlers().any(|it| {
-            it.spec.mode == mode && (it.spec.order_by.is_some() || self.capabilities.orders_by_key)
+    /// Returns `true` if the order in which messages arrive matters. A sender's requests have none.
+    pub(crate) fn has_order(&self) -> bool {
+        !self.is_unordered && self.capabilities.peer == Peer::Broker
+    }
+
+    /// Returns the handlers whose ordering keys must keep the order in which their messages arrive.
+    pub(crate) fn ordered_handlers(&self) -> impl Iterator<Item = &HandlerSpec> {
+        let specs = self.handlers().map(|it| &it.spec);
+        specs.filter(|spec| {
+            self.has_order() && (spec.order_by.is_some() || self.capabilities.orders_by_key)
         })
     }
 

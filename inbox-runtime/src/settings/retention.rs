@@ -106,7 +106,8 @@ impl Retention {
     /// Sets how long a finished stored message is kept for reruns, from zero to 100 years. Defaults to 7 days.
     ///
     /// Its claim is kept for the [processed](Self::processed) time, so a short time does not let duplicates through.
-    /// A replayed dead letter also loses its payload, headers and error text this long after its replay.
+    /// A replayed dead letter also loses its payload, headers and error text this long after its replay, and an
+    /// inline message that was parked with its ordering key keeps its row for as long.
     ///
     /// # Examples
     ///

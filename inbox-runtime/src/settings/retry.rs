@@ -77,12 +77,11 @@ impl RetryPolicy {
         self
     }
 
-    /// Sets the maximum delay that a failed message spends in memory if its broker cannot delay redeliveries.
+    /// Sets the maximum delay that a failed message spends in memory.
     ///
-    /// Such a message stays unacknowledged and occupies a prefetch slot. For a longer delay, it is parked in
-    /// `inbox_messages` and acknowledged. Defaults to 1 second, and must be between 1 millisecond and 1 day.
-    ///
-    /// If the broker can delay redeliveries, longer delays are spent there, until they add up to about 8 seconds.
+    /// Such a message stays unacknowledged and occupies a prefetch slot. For a longer delay, or if more than half of
+    /// its source's prefetch is in use, it is parked in `inbox_messages` and acknowledged. Defaults to 1 second, and
+    /// must be between 1 millisecond and 1 day.
     ///
     /// # Examples
     ///

@@ -49,6 +49,7 @@ pub struct SourceConfig {
     pub(crate) redelivery_window: Option<Duration>,
     pub(crate) wants_whole_history: bool,
     pub(crate) ignores_unknown_types: bool,
+    pub(crate) is_unordered: bool,
     /// Overrides the adapter's default.
     pub(crate) retries_vary: Option<bool>,
     /// The names of the places that hold the adapter's own id. The test kit replaces the adapter, and keeps these.
@@ -93,6 +94,7 @@ impl SourceConfig {
             redelivery_window: None,
             wants_whole_history: false,
             ignores_unknown_types: false,
+            is_unordered: false,
             retries_vary: None,
             own_id_places: Vec::new(),
         }
@@ -221,6 +223,27 @@ impl SourceConfig {
         self
     }
 
+    /// Declares that the order of this source's messages does not matter.
+    ///
+    /// By default, [an ordering key keeps its order](crate::guide::ordering), and `build()` rejects one on a source
+    /// that is known to reorder messages. With this option, the key of an inline handler only keeps its messages from
+    /// running at the same time in one process, and later ones overtake a retry. A stored handler still runs a key's
+    /// messages in the order in which they were stored. In both modes, a failing transform no longer
+    /// [holds](Self::max_hold) the source.
+    ///
+    /// Use it for webhooks, and if `order_by` only serves to avoid lock contention.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let queue = inbox_runtime::brokers::memory::MemoryBroker::new().queue("orders");
+    /// let source = inbox_runtime::SourceConfig::new(queue).unordered();
+    /// ```
+    pub const fn unordered(mut self) -> Self {
+        self.is_unordered = true;
+        self
+    }
+
     /// Reads this source's tenants from another place than [the builder's](crate::InboxBuilder::tenant).
     ///
     /// # Examples
@@ -285,8 +308,8 @@ impl SourceConfig {
     /// [the builder's](crate::InboxBuilder::prefetch).
     ///
     /// Unlike the builder's, it limits neither other sources nor the messages that wait in the database. A source with
-    /// a prefetch of 1 can therefore [keep the producer's order](crate::guide::stored_mode#ordering) while its stored
-    /// messages run concurrently. It has no effect on a source without a broker.
+    /// a prefetch of 1 can therefore [keep the producer's order](crate::guide::ordering#sources-that-keep-the-order)
+    /// while its stored messages run concurrently. It has no effect on a source without a broker.
     ///
     /// `build()` fails if it is 0, or smaller than the batch size of one of the source's inline handlers.
     ///
@@ -409,8 +432,9 @@ impl SourceConfig {
 
     /// Sets how long a message whose transform keeps failing may hold up its source. Defaults to 15 minutes.
     ///
-    /// This applies only to a source with an ordered handler in stored mode. When the time is up, the message is
-    /// dead-lettered and later ones overtake it. Pass `Duration::MAX` to keep the order however long it takes.
+    /// This applies only if a handler has an ordering key, and the source is not [`unordered`](Self::unordered). When
+    /// the time is up, the message is dead-lettered and later ones overtake it. Pass `Duration::MAX` to keep the order
+    /// however long it takes.
     ///
     /// # Examples
     ///

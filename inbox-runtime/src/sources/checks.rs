@@ -25,6 +25,8 @@ pub(crate) struct SourceChecks {
     pub(crate) stored: Vec<HandlerSpec>,
     pub(crate) retention: Duration,
     pub(crate) wants_whole_history: bool,
+    /// Whether handlers with an ordering key rely on the broker's order.
+    pub(crate) needs_order: bool,
     /// The latest watermark of the source's consumers, when their records were last read.
     pub(crate) watermark: Option<SystemTime>,
     /// The largest payload that the database stores, once that is known.
@@ -45,7 +47,9 @@ impl SourceChecks {
     /// Logs the warnings that the last check did not have.
     pub(crate) fn warn(&mut self, info: &BrokerInfo) {
         let mut warnings = info.warnings.clone();
-        warnings.extend(self.check_order(&info.capabilities));
+        if !info.capabilities.reorders {
+            warnings.extend(self.check_order(&info.capabilities));
+        }
         for warning in &warnings {
             if !self.warned.contains(warning) {
                 tracing::warn!(source = %self.source, "{warning}");
@@ -60,6 +64,10 @@ impl SourceChecks {
             .map(|problem| format!("source `{}`: {problem}", self.source))
             .collect();
         problems.extend(self.check_ack_deadline(&info.capabilities));
+        if info.capabilities.reorders {
+            let order = self.check_order(&info.capabilities);
+            problems.extend(order.map(|problem| format!("source `{}`: {problem}", self.source)));
+        }
         problems.extend(self.check_retention(info));
         problems.extend(self.check_payload_limit(&info.capabilities));
         problems
@@ -128,25 +136,22 @@ impl SourceChecks {
         self.specs().all(|spec| spec.created_at.is_some())
     }
 
-    /// Stored messages run in the order in which they arrive.
-    fn check_order(&self, capabilities: &Capabilities) -> Vec<String> {
-        if capabilities.redelivers_in_order {
-            return Vec::new();
+    /// The messages of a key run in the order in which they arrive, which must be the producer's.
+    fn check_order(&self, capabilities: &Capabilities) -> Option<String> {
+        if capabilities.redelivers_in_order || !self.needs_order {
+            return None;
         }
-        let remedy = capabilities.order_remedy.unwrap_or(
-            "use a source that does, or let the handler return `HandlerError::retry_after` for an early message",
-        );
-        let stored = self.stored.iter();
-        let ordered = stored.filter(|spec| spec.order_by.is_some() || capabilities.orders_by_key);
-        ordered
-            .map(|spec| {
-                format!(
-                    "{} runs messages in the order in which they are stored, but after a lost connection or a restart \
-                     the source may not redeliver in order; to keep the producer's order, {remedy}",
-                    place(spec)
-                )
-            })
-            .collect()
+        let has_key = |spec: &&HandlerSpec| spec.order_by.is_some() || capabilities.orders_by_key;
+        let handler = place(self.specs().find(has_key)?);
+        let does = if capabilities.reorders { "does" } else { "may" };
+        let keep = capabilities
+            .order_remedy
+            .map(|remedy| format!("\n  To keep the order, {remedy}."));
+        Some(format!(
+            "{handler} has an ordering key, but the source {does} not redeliver messages in order.{}\n  \
+             If their order does not matter, call `SourceConfig::unordered()`.",
+            keep.unwrap_or_default()
+        ))
     }
 
     /// A handler must be able to finish before the broker redelivers its message.
@@ -268,6 +273,7 @@ mod tests {
             stored: Vec::new(),
             retention,
             wants_whole_history: false,
+            needs_order: true,
             watermark: None,
             warned: Vec::new(),
             payload_limit: None,

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use inbox_core::__internal::Mode;
 use inbox_core::adapter::{Assignment, Source, SourceError};
 
 use super::checks::{SourceChecks, ask};
@@ -128,7 +127,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))
     }
 
-    /// Queues the assignment's deliveries until it is lost, paused or shut down.
+    /// Queues the assignment's deliveries until it is lost, paused, closed or shut down.
     async fn receive(
         &self,
         dispatcher: &Arc<Dispatcher<Db>>,
@@ -141,12 +140,14 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         self.tracker.meters.follow(&prefetch.slots);
         let intake = Intake::new(dispatcher, Arc::clone(&route));
         let mut paused = pin!(dispatcher.wait_for_pause_state(&route, true));
+        let mut closed = pin!(route.closed.cancelled());
         loop {
             // Poll the source even while every slot is taken, to notice a lost connection.
             let next = tokio::select! {
                 biased;
                 () = dispatcher.cx.stop.cancelled() => break,
-                () = &mut paused => break route.is_closed.store(true, Relaxed),
+                () = &mut paused => break route.closed.cancel(),
+                () = &mut closed => break,
                 next = assignment.deliveries.next() => next,
             };
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
@@ -170,7 +171,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         let resumed = async {
             dispatcher.wait_for_pause_state(&route, false).await;
             // New deliveries would overtake those that have yet to be nacked.
-            if route.is_ordered(Mode::Inline) {
+            if route.ordered_handlers().any(|spec| !spec.is_stored()) {
                 tokio::time::sleep(RESUME_LIMIT).await;
             }
         };

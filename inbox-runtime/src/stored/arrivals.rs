@@ -66,6 +66,11 @@ pub(super) struct Arrival<Db: InboxDatabase> {
 }
 
 impl<Db: InboxDatabase> Arrival<Db> {
+    /// Returns `true` for the message of an inline handler, which only waits for the rows of its ordering key.
+    pub(super) fn is_parked(&self) -> bool {
+        !self.placement.subscriber.handler.spec.is_stored()
+    }
+
     pub(super) fn received(&self) -> NewMessage<'_> {
         NewMessage {
             message: WaitingMessage {
@@ -75,6 +80,7 @@ impl<Db: InboxDatabase> Arrival<Db> {
             },
             ordering_key: self.placement.ordering_key.as_ref(),
             not_before: self.placement.not_before,
+            is_parked: self.is_parked(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Stores incoming messages, in one transaction for each consumer. It also dead-letters the deliveries that no handler
-//! can take, in either mode, so that they do not fill the prefetch while the workers are busy.
+//! can take, in either mode, so that they do not fill the prefetch while the workers are busy. An inline message comes
+//! here if it must wait behind the rows of its ordering key.
 //!
 //! The task is never dropped. After a crash, the broker redelivers the unacked messages, and those that were already
 //! stored are recognized as duplicates.
@@ -139,7 +140,10 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 if arrival.placement.not_before.is_some() {
                     dispatcher.backlog.scheduled.notify_one();
                 }
-                Ok(Finished::Stored)
+                Ok(match arrival.is_parked() {
+                    true => Finished::Parked,
+                    false => Finished::Stored,
+                })
             }
             Ok(StoreOutcome::Known(known)) => {
                 let key = arrival.placement.key();

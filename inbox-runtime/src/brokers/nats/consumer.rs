@@ -71,6 +71,7 @@ impl ConsumerInfo {
         }
         // An unacked message returns only after `ack_wait`, and the server delivers later ones meanwhile.
         capabilities.redelivers_in_order = positive(&self.consumer["max_ack_pending"]) == Some(1);
+        capabilities.reorders = !capabilities.redelivers_in_order;
         // WorkQueue and Interest streams delete acked messages, so they cannot be replayed.
         if self.stream["retention"] == "limits" {
             let kept = duration(&self.stream["max_age"]).unwrap_or(Duration::MAX);

@@ -22,7 +22,7 @@ use super::unreadable::Recovery;
 use super::{assignment, history, message};
 use crate::brokers::common::{IdleConnection, deleted_unread, lock, sole_reader};
 
-/// The inbox parks a message after a few seconds, and asks for more only if `max_delay_in_memory` is raised.
+/// The limit on the delay of a nack. The inbox's own retries do not wait at the server.
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// How long the inbox waits for a gap or a queue depth. Every server must get its turn within this time.
@@ -53,9 +53,9 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// Workers do not wait for the server to confirm an ack, but a shutdown does. Up to `prefetch` acks can be unconfirmed,
 /// so the server may count twice that many pending messages. An ack that fails is logged, and causes a duplicate.
 ///
-/// When a handler fails, the message is nacked while its retry delays add up to about 8 seconds, and at most four
-/// times. After that, it is parked, because a nacked message counts toward `max_ack_pending`. A message that could not
-/// be attempted waits in memory, for example during an outage or while another process handles a copy.
+/// When a handler fails, the message waits for its retry in memory or is parked. It does not wait at the server, where
+/// it would count toward `max_ack_pending`. A message that could not be attempted waits in memory, for example during
+/// an outage or while another process handles a copy.
 ///
 /// The prefetch limits the number of messages in flight. The source keeps extending their `ack_wait`, unless you call
 /// [`without_extension`](Self::without_extension). A handler that hangs is stopped by its own `timeout`.
@@ -191,12 +191,18 @@ impl JetStreamSource {
     /// Use this if subjects identify an entity, as in `orders.ACCOUNT`. It is off by default, because most subjects
     /// identify a kind of message.
     ///
+    /// `build()` fails unless the consumer [keeps the order](crate::guide::ordering#sources-that-keep-the-order), or
+    /// the source is [`unordered`](crate::SourceConfig::unordered). With the settings below, different subjects run
+    /// concurrently only in stored mode.
+    ///
     /// # Examples
     ///
     /// ```
-    /// # use std::time::Duration;
-    /// # fn example(broker: inbox_runtime::brokers::nats::Nats) {
-    /// let orders = broker.consumer("ORDERS", "billing").ordered_by_subject();
+    /// # use inbox_runtime::SourceConfig;
+    /// # use inbox_runtime::brokers::nats::{ConsumerDeclaration, Nats};
+    /// # fn example(broker: Nats) {
+    /// let consumer = broker.consumer("ORDERS", "billing").declare(ConsumerDeclaration::new().max_ack_pending(1));
+    /// let orders = SourceConfig::new(consumer.ordered_by_subject()).prefetch(1);
     /// # }
     /// ```
     #[must_use]
@@ -298,8 +304,8 @@ impl JetStreamSource {
     }
 }
 
-const ORDER_REMEDY: &str =
-    "set the JetStream consumer's `max_ack_pending` to 1, and call `SourceConfig::prefetch(1)`";
+const ORDER_REMEDY: &str = "set the JetStream consumer's `max_ack_pending` to 1, call `SourceConfig::prefetch(1)`, \
+    and use `mode = \"stored\"` so that keys still run concurrently";
 
 const REDELIVERY_REMEDY: &str = "call `SourceConfig::redelivery_window` with the age of the oldest message that you \
     would ever replay, or set `max_age` on the stream, which deletes older messages even if they are unprocessed";
@@ -320,8 +326,7 @@ impl Source for JetStreamSource {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::new()
             .max_delay(MAX_DELAY)
-            // `max_deliver` is unlimited, but a nacked message still counts toward `max_ack_pending`, and operators
-            // cannot see it. With this, only a message's first few failures wait at the server.
+            // `max_deliver` is unlimited, but a nacked message still counts toward `max_ack_pending`.
             .counts_nacks(true)
             .counts_deliveries(true)
             .has_broker_ids(true)

@@ -177,6 +177,11 @@ impl Queue {
         self.has_single_active_consumer() || self.refusal.is_some()
     }
 
+    /// Returns `true` if the server has revealed all settings, or the source will create the queue with them.
+    pub(super) const fn is_known(&self, is_declared: bool) -> bool {
+        self.refusal.is_none() && (self.exists || is_declared)
+    }
+
     /// Reports a queue that would lose messages on every reconnect.
     pub(super) fn problem(&self) -> Option<String> {
         let name = &self.name;

@@ -29,7 +29,8 @@ const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const DELIVERY_LIMIT: u32 = 20;
 
 const ORDER_REMEDY: &str = "declare the queue with the argument `x-single-active-consumer`; a quorum queue also needs \
-    `Declaration::unlimited_deliveries()`, `delivery_limit(u32::MAX)` on the source, and `SourceConfig::prefetch(1)`";
+    `Declaration::unlimited_deliveries()`, `delivery_limit(u32::MAX)` on the source, and `SourceConfig::prefetch(1)`, \
+    with which keys run concurrently only in `mode = \"stored\"`";
 
 const SET_POLICY: &str = "with a policy, and pass that to `RabbitMqSource::delivery_limit`";
 
@@ -244,11 +245,17 @@ impl RabbitMqSource {
     /// Use this when the routing key identifies an entity, such as an account. It is off by default, because routing
     /// keys usually identify a message type, and a queue with one type would then use only one worker.
     ///
+    /// `build()` fails if the queue is known not to
+    /// [keep the order](crate::guide::ordering#sources-that-keep-the-order), unless the source is
+    /// [`unordered`](crate::SourceConfig::unordered).
+    ///
     /// # Examples
     ///
     /// ```
     /// # let broker = inbox_runtime::brokers::rabbitmq::RabbitMq::new("amqp://localhost");
-    /// let source = broker.queue("accounts").ordered_by_routing_key();
+    /// # use inbox_runtime::brokers::rabbitmq::{Declaration, QueueKind};
+    /// let queue = Declaration::new(QueueKind::Classic).argument("x-single-active-consumer", true);
+    /// let source = broker.queue("accounts").declare(queue).ordered_by_routing_key();
     /// ```
     #[must_use]
     pub fn ordered_by_routing_key(mut self) -> Self {
@@ -497,7 +504,10 @@ impl Source for RabbitMqSource {
                 .conflicts(&server.connection, &self.queue, rejection)
                 .await?;
         }
-        broker_info.capabilities.redelivers_in_order = self.redelivers_in_order(&queue, limits);
+        let capabilities = &mut broker_info.capabilities;
+        capabilities.redelivers_in_order = self.redelivers_in_order(&queue, limits);
+        capabilities.reorders =
+            !capabilities.redelivers_in_order && queue.is_known(self.declaration.is_some());
         Ok(queue
             .add_warnings(broker_info)
             .warnings(self.limit_warning(&queue))

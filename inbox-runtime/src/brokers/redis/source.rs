@@ -229,6 +229,7 @@ impl Source for RedisSource {
             .lease(self.group.lease)
             // A consumer reads its own pending entries first, but those of others only after their leases.
             .redelivers_in_order(self.is_named)
+            .reorders(!self.is_named)
             .order_remedy(ORDER_REMEDY)
     }
 

@@ -21,10 +21,10 @@ const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Applies if the queue's own timeout cannot be read. Every receive states its timeout, so the two need not match.
 const DEFAULT_VISIBILITY: Duration = Duration::from_secs(30);
 
-/// Messages with longer delays are parked. In SQS they would get closer to expiring, and block their FIFO group.
+/// The limit on the delay of a nack. A delayed message gets closer to expiring, and blocks its FIFO group.
 const MAX_DELAY: Duration = Duration::from_mins(1);
 
-/// After this many receives, the inbox no longer nacks a failed message, regardless of `max_attempts`.
+/// `maxReceiveCount` must allow for this many attempts, or for `max_attempts` if that is lower.
 const MAX_RECEIVES: u32 = 5;
 
 /// A source that reads a standard or FIFO SQS queue.
@@ -54,13 +54,7 @@ const MAX_RECEIVES: u32 = 5;
 /// reported as down and reopened. SQS also confirms deletes with stale receipts, so even a deleted message can be
 /// redelivered. The inbox then recognizes it as a duplicate.
 ///
-/// When a handler fails, the message normally waits for its retry in memory or is [parked](crate::guide::glossary). It
-/// waits in SQS only if all of these are true:
-///
-/// - Its retry delays add up to at most about 8 seconds.
-/// - The message was received fewer than five times.
-/// - No other consumer shares the delivery.
-/// - The queue retains messages for at least an hour.
+/// When a handler fails, the message waits for its retry in memory or is [parked](crate::guide::glossary).
 ///
 /// # Envelope
 ///
@@ -82,10 +76,9 @@ const MAX_RECEIVES: u32 = 5;
 ///
 /// # FIFO queues
 ///
-/// The message group id is the ordering key for handlers that have no `order_by`. As with every broker, **an inline
-/// handler does not preserve order after a failure**. Messages of the group that were already received overtake the
-/// failed message, and once it is parked, all later messages do. [Stored mode](crate::guide::stored_mode) preserves
-/// order through failures.
+/// The message group id is the [ordering key](crate::guide::ordering#ordering-keys) for handlers that have no
+/// `order_by`, so a group keeps its order through retries. A standard queue keeps no order, so `build()` rejects
+/// `order_by` on it, unless the source is [`unordered`](crate::SourceConfig::unordered).
 ///
 /// # Checks
 ///
@@ -100,8 +93,7 @@ const MAX_RECEIVES: u32 = 5;
 /// deploys can move healthy messages to the queue's dead-letter queue. Keep an alarm on that queue.
 ///
 /// Without `sqs:GetQueueAttributes` on the source's own queue, you must declare the
-/// [redelivery window](crate::SourceConfig::redelivery_window). Retries then never wait in SQS, and the visibility
-/// timeout defaults to 30 seconds.
+/// [redelivery window](crate::SourceConfig::redelivery_window). The visibility timeout then defaults to 30 seconds.
 #[derive(Debug, Clone)]
 pub struct SqsSource {
     queue: Queue,
@@ -220,6 +212,7 @@ impl SqsSource {
             .has_broker_ids(true)
             .orders_by_key(is_fifo(&self.queue.url))
             .redelivers_in_order(is_fifo(&self.queue.url))
+            .reorders(!is_fifo(&self.queue.url))
             .order_remedy("use a FIFO queue, with the ordering key as the message group id")
             .settle_setting("VisibilityTimeout");
         if self.is_extended {

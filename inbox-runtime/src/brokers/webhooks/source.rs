@@ -104,7 +104,7 @@ impl Webhook {
     }
 
     /// Makes a header available to handlers, to a [`SourceConfig`](crate::SourceConfig), and to options such as
-    /// `order_by = "header:.."`.
+    /// `not_before = "header:.."`.
     ///
     /// Headers are stored with their message and may contain credentials, so most are dropped by default. The endpoint
     /// keeps only the headers that the signature scheme adds or reads the id from, `ce-*`, `traceparent`,
@@ -245,6 +245,7 @@ impl Source for Webhook {
             .peer(Peer::Sender)
             .max_delay(Duration::MAX)
             .counts_nacks(false)
+            .reorders(true)
             .retries_vary(self.settings.scheme.retries_vary())
             .max_payload(self.settings.max_body as u64)
     }

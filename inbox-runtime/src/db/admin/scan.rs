@@ -7,6 +7,7 @@ use crate::db::driver::query::{Query, Row};
 use crate::db::driver::time::microseconds;
 use crate::db::tables::erase::IS_NOT_ERASED;
 use crate::db::tables::filter::Filter;
+use crate::db::tables::stored::key::PARKED_IN_ORDER;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::status::MessageStatus::Done;
 use crate::db::values::tenant::id_and_tenant;
@@ -49,8 +50,11 @@ impl<'a> Scan<'a> {
     /// Selects `columns` of the remaining rows. `rest` is the SQL that follows the conditions.
     fn query<Db: Dialect>(&self, columns: &str, table: &str, rest: &str) -> Query<'a, Db> {
         let (filter, after, through) = (self.filter, self.after, self.through);
-        let mut conditions =
-            format!("status = {Done} AND {IS_NOT_ERASED} AND id > {after} AND id <= {through}");
+        // An inline handler has rows only for the few messages that had to wait.
+        let mut conditions = format!(
+            "status = {Done} AND is_stored <> {PARKED_IN_ORDER} AND {IS_NOT_ERASED} \
+             AND id > {after} AND id <= {through}"
+        );
         conditions += &filter.period::<Db>(RECEIVED);
         // `next_attempt_at` is set together with the status. A row with an ordering key gets `done_at` only when its
         // key advances, so a rerun would miss a message that has just been processed.

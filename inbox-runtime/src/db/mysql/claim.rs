@@ -28,7 +28,7 @@ impl Claiming for MySql {
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
         let (mark, count) = (ClaimMark::random(), claims.claims.len());
         let reads_history = claims.reads_history();
-        let before = (!reads_history).then(|| any_dead_letter(&backend.statements, claims.claims));
+        let before = select_before(&backend.statements, claims);
         let begin = backend.xa_start(claims.begin, before.as_deref(), Xid(mark.nonce))?;
         // The claim timeout applies only to the claims.
         let end_wait = set_lock_wait(&backend.state.settings.lock_wait);
@@ -61,21 +61,24 @@ impl Claiming for MySql {
                 rows.extend(all_rows::<Self>(conn, lookups.join("; ")).await?);
             }
         }
-        let dead_letters = rows
-            .len()
-            .checked_sub(lookups.len())
-            .ok_or_else(out_of_sync)?;
-        let mut found = rows[dead_letters..].iter();
+        let count_before = rows.len().checked_sub(lookups.len());
+        let (before, found) = rows.split_at(count_before.ok_or_else(out_of_sync)?);
+        let (has_dead_letter, heads) = match before {
+            [first, heads @ ..] if first.optional_bytes(0)?.is_none() => (true, heads),
+            heads => (false, heads),
+        };
+        let mut found = found.iter();
         let mut results = Vec::with_capacity(count);
         for is_won in are_won {
             results.push(match is_won {
                 true if reads_history => read_history(found.next().ok_or_else(out_of_sync)?, mark)?,
-                true => ClaimOutcome::without_history(mark, dead_letters > 0),
+                true => ClaimOutcome::without_history(mark, has_dead_letter),
                 false => ClaimOutcome::Duplicate,
             });
         }
         let watermark = read_watermark(found.as_slice())?;
         claims.apply_watermark(watermark, &mut results);
+        claims.apply_heads(heads, &mut results)?;
         Ok(results)
     }
 
@@ -151,12 +154,26 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
     statements.sql.claim.fill(&[("rows", &rows)])
 }
 
-/// Returns the statement that looks for a dead letter of any of these messages.
-fn any_dead_letter(statements: &Statements, claims: &[Claim<'_>]) -> String {
-    let ids = list(claims, |claim| binary(claim.key.message_id.encoded()));
-    let consumer = binary(claims.first().map_or("", |claim| claim.key.consumer));
-    let values = [("ids", &*ids), ("consumer", &*consumer)];
-    statements.sql.any_dead_letter.fill(&values)
+/// Returns the lookups that precede the transaction: for a dead letter of any of these messages, and for the heads of
+/// their ordering keys. Each returns a row only if it finds one.
+fn select_before(statements: &Statements, claims: &Claims<'_>) -> Option<String> {
+    let (sql, mut selects) = (&statements.sql, Vec::new());
+    let consumer = binary(claims.claims.first()?.key.consumer);
+    if !claims.reads_history() {
+        let ids = list(claims.claims, |claim| {
+            binary(claim.key.message_id.encoded())
+        });
+        selects.push(
+            sql.any_dead_letter
+                .fill(&[("ids", &ids), ("consumer", &consumer)]),
+        );
+    }
+    let head = |key| {
+        sql.head
+            .fill(&[("key", &binary(key)), ("consumer", &consumer)])
+    };
+    selects.extend(claims.kept_keys().into_iter().map(head));
+    (!selects.is_empty()).then(|| selects.join("; "))
 }
 
 /// Checks the results of SQL that inserts `count` claims. Returns `false` if it inserted none, because one exists.

@@ -16,7 +16,7 @@ pub(super) const SQL_FILES: &str = sql_files!("mysql");
 templates! {
     /// The statements that are specific to MariaDB and MySQL.
     MySqlSql {
-        claim, any_dead_letter, history, leased_history, claim_watermark, existing, committed_nonce,
+        claim, any_dead_letter, head, history, leased_history, claim_watermark, existing, committed_nonce,
     }
 }
 

@@ -137,6 +137,7 @@ pub(super) struct SentClaims<'a> {
     mark: ClaimMark,
     insert: usize,
     history: Option<usize>,
+    heads: Option<usize>,
     boundaries: Option<usize>,
     /// The statement that identifies the transaction. The statements for one claim do that themselves, except on
     /// Citus.
@@ -177,6 +178,11 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         let parked = claims.iter().any(|it| it.lookup != HistoryLookup::Failures);
         pipeline.execute_by_index(Prepared::History, format_args!("{ids},{consumer},{parked}"))
     });
+    let keys = group.kept_keys();
+    let heads = (!keys.is_empty()).then(|| {
+        let keys = texts(keys.iter().copied().map(Some));
+        pipeline.execute_by_index(Prepared::Head, format_args!("{keys},{consumer}"))
+    });
     // Prepare the fence before the handler runs. If the handler drops the prepared statements, its own fence then fails
     // instead of the next claim.
     pipeline.prepare(Prepared::Fence);
@@ -197,6 +203,7 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         mark,
         insert,
         history,
+        heads,
         claimed,
     }
 }
@@ -323,6 +330,9 @@ impl SentClaims<'_> {
                     _ => *counted = AttemptCounts::new(row.integer(2)?, row.integer(3)?),
                 }
             }
+        }
+        if let Some(at) = self.heads {
+            self.group.apply_heads(results.rows_of(at), &mut outcomes)?;
         }
         if let Some(at) = self.boundaries {
             let watermark = read_watermark(results.rows_of(at))?;

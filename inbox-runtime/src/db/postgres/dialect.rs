@@ -30,7 +30,7 @@ pub(super) type Timeouts = [(&'static str, i32); 2];
 templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
-        claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, existing,
+        claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, head, existing,
         claim_unpartitioned, claim_partitioned, claim_timed, existing_timed, boundaries, writable,
         adopt_claim, lease_step, store_step,
         touch_attempts, forget_attempts, store, lease_settings, first_row, advance, lease, done,

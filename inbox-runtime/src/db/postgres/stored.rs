@@ -71,7 +71,8 @@ impl Storing for Postgres {
             .bind(column(new, NewMessage::due))
             .bind(column(new, |one| {
                 i64::try_from(microseconds(one.message.key.created_at?)).ok()
-            }));
+            }))
+            .bind(column(new, NewMessage::is_stored));
         let ids: Vec<i64> = insert.fetch_all(&mut *rows.conn).await?;
         Ok(Inserted {
             count: ids.len() as u64,

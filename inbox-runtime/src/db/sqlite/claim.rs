@@ -48,6 +48,13 @@ impl Claiming for Sqlite {
             .iter()
             .map(|claim| won.remove(claim.key.message_id.encoded()));
         let mut results = Vec::from_iter(results.map(|won| won.unwrap_or(ClaimOutcome::Duplicate)));
+        let mut heads = Vec::new();
+        for key in claims.kept_keys() {
+            let consumer = claims.claims.first().map(|claim| claim.key.consumer);
+            let select = Query::<Self>::new(statements.sql.head.text());
+            heads.extend(select.id(consumer).id(key).all(conn).await?);
+        }
+        claims.apply_heads(&heads, &mut results)?;
         let watermark = watermark::<Self>(conn, statements, claims.timed()).await?;
         claims.apply_watermark(watermark, &mut results);
         Ok(results)

@@ -17,7 +17,7 @@ pub(super) const SQL_FILES: &str = sql_files!("sqlite");
 templates! {
     /// The statements that are specific to SQLite.
     SqliteSql {
-        claim, any_dead_letter, history, existing, committed_nonce,
+        claim, any_dead_letter, history, head, existing, committed_nonce,
     }
 }
 

@@ -1,6 +1,7 @@
 //! The claim: the row whose insert decides whether a message is new or a duplicate.
 
 use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::__internal::{PayloadHash, StoredId};
@@ -13,6 +14,7 @@ use crate::db::driver::time::from_micros;
 use crate::db::values::content::{Content, Difference};
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::failure_text::storable;
+use crate::db::values::status::MessageStatus;
 
 /// The columns that identify a message in each table.
 pub(in crate::db) const KEY_COLUMNS: &str = "message_id, consumer_name";
@@ -99,6 +101,7 @@ pub(in crate::db) fn read_history<Db: Driver>(
             row.optional_as(1)?.unwrap_or(0),
         ),
         kept: dead.or(parked),
+        head: None,
         is_below_watermark: false,
         mark,
     })
@@ -187,6 +190,8 @@ pub struct Claim<'a> {
     pub(crate) lookup: HistoryLookup,
     /// The ordering key of a stored message.
     pub(crate) ordering_key: Option<&'a str>,
+    /// The ordering key of an inline delivery. The claim looks for that key's unfinished rows.
+    pub(crate) kept_key: Option<&'a str>,
     /// The name of the rerun that makes this claim, which must be the only one of its transaction.
     pub(crate) rerun: Option<&'a str>,
 }
@@ -237,6 +242,7 @@ impl<'a> Claim<'a> {
             payload_hash: PayloadHash::of(&content.original.payload),
             lookup: HistoryLookup::All,
             ordering_key: None,
+            kept_key: None,
             rerun: None,
         }
     }
@@ -286,6 +292,38 @@ impl<'a> Claims<'a> {
     pub(in crate::db) fn reads_history(&self) -> bool {
         let mut lookups = self.claims.iter().map(|claim| claim.lookup);
         lookups.any(|lookup| lookup != HistoryLookup::AnyDeadLetter)
+    }
+
+    /// Returns the ordering keys whose heads must be looked up.
+    pub(in crate::db) fn kept_keys(&self) -> BTreeSet<&'a str> {
+        self.claims.iter().filter_map(|it| it.kept_key).collect()
+    }
+
+    /// Marks the won claims whose ordering keys have unfinished rows. `heads` are the results of the `head` statement.
+    pub(in crate::db) fn apply_heads<Db: Driver>(
+        &self,
+        heads: &[Row<Db>],
+        outcomes: &mut [ClaimOutcome],
+    ) -> sqlx::Result<()> {
+        if heads.is_empty() {
+            return Ok(());
+        }
+        let mut found = HashMap::with_capacity(heads.len());
+        for row in heads {
+            let head = match MessageStatus::parse(&row.text(1)?) {
+                _ if row.flag(2)? => Head::Failed,
+                Some(MessageStatus::Stopped) => Head::Failed,
+                Some(MessageStatus::Processing) => Head::Leased,
+                _ => Head::Unleased,
+            };
+            found.insert(row.text(0)?, head);
+        }
+        for (claim, outcome) in self.claims.iter().zip(outcomes) {
+            if let ClaimOutcome::Won { head, .. } = outcome {
+                *head = claim.kept_key.and_then(|key| found.get(key).copied());
+            }
+        }
+        Ok(())
     }
 
     /// Marks the won claims whose messages were created before the watermark.
@@ -345,6 +383,8 @@ pub enum ClaimOutcome {
         counted: AttemptCounts,
         /// Whether the message is already parked or dead-lettered.
         kept: Option<StoredAs>,
+        /// The first unfinished row of the message's ordering key, if the claim has looked for one.
+        head: Option<Head>,
         /// Whether the message is so old that the purge may have deleted an earlier claim of it.
         is_below_watermark: bool,
         /// Identifies this transaction to [`Session::find_claim`](crate::db::Session::find_claim).
@@ -361,6 +401,7 @@ impl ClaimOutcome {
         Self::Won {
             counted: AttemptCounts::default(),
             kept: has_dead_letter.then_some(StoredAs::Unknown),
+            head: None,
             is_below_watermark: false,
             mark,
         }
@@ -403,6 +444,17 @@ pub enum StoredAs {
     Parked,
     /// This message or another of its transaction has a dead letter. Only the full history shows whether it may run.
     Unknown,
+}
+
+/// The state of the first unfinished row of an ordering key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Head {
+    /// A process has taken it.
+    Leased,
+    /// It waits for a process to take it.
+    Unleased,
+    /// It has been delayed, replayed or dead-lettered, so its key may wait for long.
+    Failed,
 }
 
 /// The state of a claim after the connection to its transaction was lost.

@@ -37,6 +37,7 @@ pub(in crate::db) async fn lock<Db: Claiming>(
             Some(row) if row.optional_text(0)?.as_deref() == Some(name) => break,
             Some(_) => {
                 return Ok(ClaimOutcome::Won {
+                    head: None,
                     mark: Db::adopt_claim(backend).await?,
                     counted: attempts::read::<Db>(backend.tx.conn(), &statements, key).await?,
                     kept: None,

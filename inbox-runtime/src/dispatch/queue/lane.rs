@@ -2,9 +2,14 @@
 //!
 //! Each kind of worker has one list of new items and one of retries. An ordering key spans all of them: it is in the
 //! list of its first item, and its other items wait behind that one.
+//!
+//! The items of a key are sorted by their arrival, so one that returns to the lane gets its old place. While it is
+//! away, it can *hold* the key, which keeps the others from starting. Items from the database are older than any
+//! delivery, so they go first, and pass a hold.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher as _};
+use std::time::Instant;
 
 /// The hash of an ordering key. A collision is harmless, because it only orders two keys together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -54,6 +59,9 @@ pub(crate) trait Ordered {
     /// Items of one lane with the same key stay in order.
     fn ordering_key(&self) -> Option<OrderingKey>;
 
+    /// Returns when the item arrived, or `None` if it comes from the database.
+    fn arrived_at(&self) -> Option<Instant>;
+
     /// Items of different tenants may overtake each other.
     fn tenant(&self) -> Option<&str>;
 }
@@ -62,7 +70,7 @@ pub(super) struct Lane<T> {
     /// For each class, the items and keys that no worker owns.
     ready: [VecDeque<Ready<T>>; 4],
     by_key: HashMap<OrderingKey, Keyed<T>>,
-    /// For each worker, the keys that it owns and that may have waiting items.
+    /// For each worker, the keys that it owns and that have an item to start.
     owned: Vec<VecDeque<OrderingKey>>,
     len: usize,
 }
@@ -77,6 +85,44 @@ struct Keyed<T> {
     waiting: VecDeque<T>,
     /// The worker that has taken items, and how many.
     owner: Option<(usize, usize)>,
+    holds: usize,
+}
+
+/// The list in which a key waits for a worker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listing {
+    Ready(Class),
+    Owned(usize),
+}
+
+impl<T: Ordered> Keyed<T> {
+    /// Returns the item that may start next.
+    fn first(&self) -> Option<&T> {
+        let first = self.waiting.front()?;
+        (self.holds == 0 || first.arrived_at().is_none()).then_some(first)
+    }
+
+    fn listing(&self) -> Option<Listing> {
+        let first = self.first()?;
+        Some(match self.owner {
+            Some((worker, _)) => Listing::Owned(worker),
+            None => Listing::Ready(first.class()),
+        })
+    }
+
+    /// Inserts an item by its arrival, and at this `end` of those that arrived at the same time.
+    fn insert(&mut self, item: T, end: End) {
+        let at = item.arrived_at();
+        let position = match end {
+            End::Front(_) => self
+                .waiting
+                .partition_point(|other| other.arrived_at() < at),
+            End::Back => self
+                .waiting
+                .partition_point(|other| other.arrived_at() <= at),
+        };
+        self.waiting.insert(position, item);
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -110,6 +156,11 @@ impl<T: Ordered> Lane<T> {
         self.len
     }
 
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0 && self.by_key.is_empty()
+    }
+
     pub(super) fn has_ready(&self, class: Class) -> bool {
         !self.ready[class.index()].is_empty()
     }
@@ -120,7 +171,7 @@ impl<T: Ordered> Lane<T> {
     }
 
     fn first(&self, key: OrderingKey) -> Option<&T> {
-        self.by_key.get(&key)?.waiting.front()
+        self.by_key.get(&key)?.first()
     }
 
     /// Removes all waiting items, even those with an owned key.
@@ -133,31 +184,58 @@ impl<T: Ordered> Lane<T> {
         }
         self.by_key.retain(|_, keyed| {
             drained.extend(keyed.waiting.drain(..));
-            keyed.owner.is_some()
+            keyed.owner.is_some() || keyed.holds > 0
         });
+        self.owned.iter_mut().for_each(VecDeque::clear);
         self.len = 0;
         drained
     }
 
     pub(super) fn put(&mut self, item: T, end: End) {
         self.len += 1;
-        let ready = &mut self.ready[item.class().index()];
-        let Some(key) = item.ordering_key() else {
-            return end.put(ready, Ready::Item(item));
-        };
+        match item.ordering_key() {
+            Some(key) => drop(self.change(key, end, |keyed| keyed.insert(item, end))),
+            None => end.put(&mut self.ready[item.class().index()], Ready::Item(item)),
+        }
+    }
+
+    /// Changes a key, and moves it to this `end` of the list that it then belongs in. If it became ready, returns which
+    /// workers can take it.
+    fn change(
+        &mut self,
+        key: OrderingKey,
+        end: End,
+        change: impl FnOnce(&mut Keyed<T>),
+    ) -> Option<WorkerKind> {
         let keyed = self.by_key.entry(key).or_insert_with(|| Keyed {
             waiting: VecDeque::new(),
             owner: None,
+            holds: 0,
         });
-        let is_listed = !keyed.waiting.is_empty();
-        match end {
-            End::Front(_) => keyed.waiting.push_front(item),
-            End::Back => keyed.waiting.push_back(item),
+        let before = keyed.listing();
+        change(keyed);
+        let after = keyed.listing();
+        if keyed.waiting.is_empty() && keyed.owner.is_none() && keyed.holds == 0 {
+            self.by_key.remove(&key);
         }
-        match keyed.owner {
-            _ if is_listed => {}
-            None => end.put(ready, Ready::Key(key)),
-            Some((worker, _)) => self.owned[worker].push_back(key),
+        match before {
+            _ if before == after => return None,
+            Some(Listing::Ready(class)) => {
+                self.ready[class.index()]
+                    .retain(|ready| !matches!(ready, Ready::Key(it) if *it == key));
+            }
+            Some(Listing::Owned(worker)) => self.owned[worker].retain(|owned| *owned != key),
+            None => {}
+        }
+        match after? {
+            Listing::Ready(class) => {
+                end.put(&mut self.ready[class.index()], Ready::Key(key));
+                Some(class.kind)
+            }
+            Listing::Owned(worker) => {
+                self.owned[worker].push_back(key);
+                None
+            }
         }
     }
 
@@ -201,7 +279,7 @@ impl<T: Ordered> Lane<T> {
         let item = keyed.waiting.pop_front()?;
         let (_, taken) = keyed.owner.get_or_insert((worker, 0));
         *taken += 1;
-        if !keyed.waiting.is_empty() {
+        if keyed.first().is_some() {
             self.owned[worker].push_back(key);
         }
         Some(item)
@@ -209,20 +287,44 @@ impl<T: Ordered> Lane<T> {
 
     /// Records that the owner has finished one item. If the key became ready, returns which workers can take it.
     pub(super) fn release(&mut self, key: OrderingKey, then: End) -> Option<WorkerKind> {
-        let keyed = self.by_key.get_mut(&key)?;
-        match keyed.owner.take() {
-            Some((worker, taken)) if taken > 1 => {
-                keyed.owner = Some((worker, taken - 1));
-                return None;
-            }
-            Some((worker, _)) => self.owned[worker].retain(|owned| *owned != key),
-            None => {}
-        }
-        let Some(class) = keyed.waiting.front().map(T::class) else {
-            self.by_key.remove(&key);
-            return None;
+        self.change(key, then, |keyed| {
+            let others = keyed.owner.filter(|(_, taken)| *taken > 1);
+            keyed.owner = others.map(|(worker, taken)| (worker, taken - 1));
+        })
+    }
+
+    pub(super) fn hold(&mut self, key: OrderingKey) {
+        self.change(key, End::Back, |keyed| keyed.holds += 1);
+    }
+
+    /// Ends one hold. If the key became ready, returns which workers can take it.
+    pub(super) fn end_hold(&mut self, key: OrderingKey) -> Option<WorkerKind> {
+        self.change(key, End::Back, |keyed| keyed.holds -= 1)
+    }
+
+    /// Removes up to `limit` items that wait behind a hold, until one does not `fit`. Each of them holds the key too.
+    pub(super) fn take_held(
+        &mut self,
+        key: OrderingKey,
+        limit: usize,
+        fits: impl Fn(&T) -> bool,
+    ) -> Vec<T> {
+        let Some(Keyed {
+            waiting,
+            holds: holds @ 1..,
+            ..
+        }) = self.by_key.get_mut(&key)
+        else {
+            return Vec::new();
         };
-        then.put(&mut self.ready[class.index()], Ready::Key(key));
-        Some(class.kind)
+        let first = waiting.partition_point(|item| item.arrived_at().is_none());
+        let count = waiting
+            .range(first..)
+            .take(limit)
+            .take_while(|item| fits(item))
+            .count();
+        *holds += count;
+        self.len -= count;
+        waiting.drain(first..first + count).collect()
     }
 }

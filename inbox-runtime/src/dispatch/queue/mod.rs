@@ -1,6 +1,7 @@
 //! The work queue. Its lanes share the workers fairly, so that a slow lane does not block the others.
 
 mod delayed;
+mod hold;
 mod in_flight;
 mod lane;
 mod shares;
@@ -11,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 pub(crate) use self::delayed::Delayed;
+pub(super) use self::hold::Hold;
 pub(super) use self::in_flight::{InFlight, InFlightGuard};
 pub(crate) use self::lane::{Class, Ordered, OrderingKey, WorkerKind};
 use self::lane::{End, Lane};
@@ -291,12 +293,15 @@ impl<T: Ordered> Drop for Ownership<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+    use std::time::{Duration, Instant};
+
     use futures_util::FutureExt as _;
 
     use super::*;
 
     /// The letter is the ordering key; capitals have a lane of their own. A tenant follows an `@`. A `!` marks a
-    /// retry, and a `*` a call.
+    /// retry, and a `*` a call. The digit is the time of arrival, or 0 for an item from the database.
     impl Ordered for &str {
         fn lane(&self) -> usize {
             usize::from(self.starts_with(char::is_uppercase))
@@ -314,6 +319,12 @@ mod tests {
 
         fn ordering_key(&self) -> Option<OrderingKey> {
             Some(OrderingKey::of(&self[..1]))
+        }
+
+        fn arrived_at(&self) -> Option<Instant> {
+            static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+            let number = self.chars().nth(1).and_then(|it| it.to_digit(10));
+            (number != Some(0)).then(|| *START + Duration::from_secs(number.unwrap_or(0).into()))
         }
 
         fn tenant(&self) -> Option<&str> {
@@ -334,6 +345,40 @@ mod tests {
             assert_eq!(*taken, item);
             assert!(queue.try_take(0).is_none() && queue.try_take(1).is_none());
         }
+    }
+
+    #[test]
+    fn a_hold_keeps_later_deliveries_waiting_but_neither_rows_nor_other_keys() {
+        let queue = Queue::new(1, &[1], &[1]);
+        for item in ["a1", "a2", "b1"] {
+            queue.push(item);
+        }
+        let hold = queue.try_take(0).unwrap().hold_key();
+        let next = |worker| queue.try_take(worker).map(Taken::release);
+        assert_eq!([next(0), next(0)], [Some("b1"), None]);
+        queue.push("a0*");
+        assert_eq!([next(0), next(1), next(0)], [None, Some("a0*"), None]);
+        queue.push("a1!");
+        drop(hold);
+        assert_eq!([next(0), next(0), next(0)], [Some("a1!"), Some("a2"), None]);
+        assert!(queue.lock().lanes[0].is_empty());
+    }
+
+    #[test]
+    fn followers_that_leave_the_queue_hold_their_key_until_the_last_is_done() {
+        let queue = Queue::new(1, &[1], &[]);
+        for item in ["a1", "a2", "a3", "a4!", "a5"] {
+            queue.push(item);
+        }
+        let hold = queue.try_take(0).unwrap().hold_key().unwrap();
+        let mut followers = hold.take_followers(1, |_| true);
+        followers.extend(hold.take_followers(9, |item| !item.contains('!')));
+        drop(hold);
+        for (expected, (item, _hold)) in ["a2", "a3"].into_iter().zip(followers) {
+            assert_eq!(item, expected);
+            assert!(queue.try_take(0).is_none());
+        }
+        assert_eq!(*queue.try_take(0).unwrap(), "a4!");
     }
 
     #[test]

@@ -147,9 +147,9 @@ pub enum AlertKind {
     SourceHeld,
     /// At least ten of a handler's last 19 messages failed or were dead-lettered, or its last ten runs failed.
     ///
-    /// Conflicts, outages and [`retry_after`](crate::HandlerError::retry_after) count only once they have lasted for a
-    /// minute. Postponements never do, and neither do messages whose id is taken. The alert also clears 15 minutes after
-    /// a failed attempt, or a minute after a dead letter, if no other follows.
+    /// Conflicts, outages, [`retry_after`](crate::HandlerError::retry_after) and `too_early` count only once they have
+    /// lasted for a minute. Postponements never do, and neither do messages whose id is taken. The alert also clears 15
+    /// minutes after a failed attempt, or a minute after a dead letter, if no other follows.
     Failing,
     /// A source reported a [gap](crate::adapter::Gap), and no operator has [cleared](crate::admin::Admin::clear_missed)
     /// it.

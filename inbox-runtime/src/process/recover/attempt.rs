@@ -25,7 +25,11 @@ pub(super) async fn count<Db: InboxDatabase>(
     let (key, message) = (member.key(handler), &mut member.message);
     let mut session = conn.open_transaction().await?;
     if let Some(row) = message.stored_row() {
-        guarded(session.messages().hold(row.lease)).await?;
+        let mut rows = session.messages();
+        match row.kind.ordering_key().filter(|_| message.history.is_early) {
+            Some(key) => guarded(rows.leave_key(&row.consumer, row.lease, key)).await?,
+            None => guarded(rows.hold(row.lease)).await?,
+        }
     }
     let recording = session.record_failure(key, failure, message.history.has_open_start);
     let attempts = statement(COUNTING, recording).await?;

@@ -565,8 +565,9 @@ async fn write<Db: InboxDatabase>(
 }
 
 fn ending(message: &Message<'_>, reason: DeadLetterReason) -> MessageStatus {
+    let has_key = !message.history.is_early;
     // After a collision, a message with this id was processed.
-    if message.blocks_ordering_key && reason != DeadLetterReason::Collision {
+    if has_key && message.blocks_ordering_key && reason != DeadLetterReason::Collision {
         MessageStatus::Stopped
     } else {
         MessageStatus::Dead

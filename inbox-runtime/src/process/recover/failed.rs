@@ -113,6 +113,10 @@ async fn apply<Db: InboxDatabase>(
         Action::DeadLetter(reason) => {
             dead_letter::failed(conn, handler, member, reason, failure).await
         }
+        Action::LetPass(delay) => {
+            member.message.history.is_early = true;
+            attempt::count(conn, handler, member, failure, Some(delay), false).await
+        }
         Action::CountAttempt {
             retry_after,
             is_permanent,

@@ -3,6 +3,7 @@
 //! `policy.rs` decides, and the other files act.
 
 mod attempt;
+mod behind;
 mod dead_letter;
 mod failed;
 mod hook;
@@ -58,7 +59,7 @@ async fn blocked<Db: InboxDatabase>(
             excuse(Action::DeadLetter(DeadLetterReason::Undecodable))
         }
         Blocked::Exhausted => excuse(Action::DeadLetter(DeadLetterReason::AttemptsExhausted)),
-        Blocked::Late | Blocked::DeadLetter | Blocked::Parked => None,
+        Blocked::Late | Blocked::DeadLetter | Blocked::Parked | Blocked::Behind(_) => None,
     };
     if let Some(retry) = excused {
         conn.roll_back(session).await;
@@ -70,6 +71,10 @@ async fn blocked<Db: InboxDatabase>(
             conn.roll_back(session).await;
             let session = reclaim::reclaim(conn, handler, member).await?;
             dead_letter::late(conn, handler, member, session).await
+        }
+        Blocked::Behind(head) => {
+            conn.roll_back(session).await;
+            behind::wait(conn, handler, member, head).await
         }
         Blocked::DeadLetter => dead_letter::blocked(conn, handler, member, session).await,
         Blocked::Exhausted => dead_letter::exhausted(conn, handler, member, session).await,

@@ -53,7 +53,8 @@ pub(crate) async fn park<Db: InboxDatabase>(
         time: delay,
         is_requested: history.is_wait_requested(),
     };
-    let parking = rows.park(&waiting, age, delay, history.last_error.as_ref());
+    let (key, error) = (member.message.kept_key, history.last_error.as_ref());
+    let parking = rows.park(&waiting, key, age, delay, error);
     storing::<Db, _>(&member.message, PARKING, parking).await?;
     commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)

@@ -34,6 +34,9 @@ pub(crate) enum Action {
     Postpone(Fault),
     /// Waits for as long as the handler asked, without counting an attempt.
     Wait(Duration),
+    /// Takes the message out of its key's order, counts an attempt, and waits for at least as long as the handler
+    /// asked.
+    LetPass(Duration),
     /// Dead-letters the message immediately.
     DeadLetter(DeadLetterReason),
     /// Counts an attempt. By default, a permanent failure gets fewer attempts.
@@ -68,16 +71,18 @@ pub(super) fn decide(facts: Facts) -> Action {
         Class::Postponed(delay) => Action::Wait(delay.max(MIN_REQUESTED_DELAY)),
         Class::Undecodable => Action::DeadLetter(DeadLetterReason::Undecodable),
         Class::Retryable(retry_after) => count(retry_after, false),
+        Class::TooEarly(delay) => Action::LetPass(delay),
         Class::Permanent => count(None, true),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use Action::{DeadLetter, Postpone, Retry, Wait};
+    use Action::{DeadLetter, LetPass, Postpone, Retry, Wait};
     use ErrorClass::{Connection, InboxTable, Other, Outage, Schema, Statement, Transient};
     use FailureKind::{
-        Bug, Configuration, Escaped, Handler, Infrastructure, Postponed, Rejected, Undecodable,
+        Bug, Configuration, Escaped, Handler, Infrastructure, Postponed, Rejected, TooEarly,
+        Undecodable,
     };
     use inbox_core::HandlerError;
 
@@ -100,6 +105,7 @@ mod tests {
             (first(Rejected, Some(Statement)),          DeadLetter(DeadLetterReason::Rejected)),
             (first(Escaped, None),                      DeadLetter(DeadLetterReason::EscapedWrites)),
             (first(Undecodable, None),                  DeadLetter(DeadLetterReason::Undecodable)),
+            (first(TooEarly(Duration::ZERO), None),     LetPass(Duration::ZERO)),
             (first(Postponed(Duration::ZERO), None),    Wait(MIN_REQUESTED_DELAY)),
 
             (first(Rejected, Some(Transient)),          Retry(Fault::Conflict)),

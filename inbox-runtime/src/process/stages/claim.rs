@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use super::leases;
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
-use crate::db::{AttemptCounts, InboxDatabase, Session};
+use crate::db::{AttemptCounts, Head, InboxDatabase, Session};
 use crate::observe::FailPoint;
 use crate::process::blocking;
 use crate::process::connection::Connection;
@@ -137,14 +137,17 @@ async fn blocked<Db: InboxDatabase>(
         .or(is_exhausted.then_some(Blocked::Exhausted)))
 }
 
-/// Makes messages that are blocked or have earlier attempts run alone. Returns `true` if there were any.
+/// Takes messages that are blocked or have earlier attempts out of their group. Returns `true` if there were any.
 fn isolate_retried<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> bool {
     let mut found = false;
     for member in &mut group.members {
         if let Some(won) = member.won()
             && (member.blocked().is_some() || won.counted != AttemptCounts::default())
         {
-            member.leave(Retry::ALONE);
+            member.leave(match member.blocked() {
+                Some(Blocked::Behind(Head::Failed)) => Retry::BEHIND,
+                _ => Retry::ALONE,
+            });
             found = true;
         }
     }

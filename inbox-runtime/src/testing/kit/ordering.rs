@@ -166,8 +166,8 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
         assert!(
             !run.deliveries.iter().any(Delivery::is_waiting),
             "a message is still waiting after {MAX_RETRIES} retries\n\n{run}\n\
-             help: return `Ok` for an event that is obsolete; in stored mode, a message that waits or is dead-lettered \
-             also blocks the later ones with its ordering key"
+             help: return `Ok` for an event that is obsolete, and `HandlerError::too_early` for one that needs a later \
+             message with its ordering key, because any other wait also holds up those"
         );
         run
     }

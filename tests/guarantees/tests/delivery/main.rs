@@ -25,6 +25,8 @@ mod in_flight;
 #[cfg(feature = "servers")]
 mod neighbors;
 #[cfg(feature = "servers")]
+mod order;
+#[cfg(feature = "servers")]
 mod ordering;
 #[cfg(feature = "servers")]
 mod own_loop;

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use inbox_core::__internal::StoredId;
 
-use super::message::StoredKey;
+use super::key::{PARKED_IN_ORDER, StoredKey};
 use crate::db::driver::dialect::{Dialect, as_micros};
 use crate::db::driver::query::Row;
 use crate::db::values::unidentified::{Recipients, Unidentified};
@@ -12,7 +12,8 @@ use crate::db::values::unidentified::{Recipients, Unidentified};
 /// What a row holds, which decides how its message runs and what happens to the row afterward.
 #[derive(Debug, Clone)]
 pub(crate) enum RowKind {
-    /// A message in stored mode. Its row stays when it is finished, and every write about it is guarded by its lease.
+    /// A message in stored mode, or one that is parked with its ordering key. Its row stays when it is finished, and
+    /// every write about it is guarded by its lease.
     Stored(Identified),
     /// A message that waits for a retry or a replay. Its row is deleted when it is finished. If the handler is in
     /// stored mode, `stored/deliver.rs` makes it `Stored` instead.
@@ -32,6 +33,7 @@ pub(crate) struct Identified {
     pub(crate) ordering_key: Option<StoredKey>,
     /// Names the operator's request to run this processed message again.
     pub(crate) rerun: Option<String>,
+    is_parked_in_order: bool,
 }
 
 impl Identified {
@@ -65,6 +67,7 @@ impl RowKind {
                 .as_deref()
                 .map(StoredKey::new),
             rerun: row.optional_text("rerun")?,
+            is_parked_in_order: row.integer::<i32>("is_stored")? == PARKED_IN_ORDER,
         };
         Ok(match row.flag("is_stored")? {
             true => Self::Stored(message),
@@ -88,6 +91,12 @@ impl RowKind {
 
     pub(crate) fn ordering_key(&self) -> Option<&StoredKey> {
         self.identified()?.ordering_key.as_ref()
+    }
+
+    /// Returns `true` if the row's dead letter blocks its ordering key, provided that its handler asks for that.
+    pub(crate) fn may_block_key(&self) -> bool {
+        let message = self.identified();
+        message.is_some_and(|it| it.ordering_key.is_some() && !it.is_parked_in_order)
     }
 
     pub(crate) fn rerun(&self) -> Option<&str> {

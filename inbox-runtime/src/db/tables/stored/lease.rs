@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use inbox_core::__internal::InvalidDocument;
 
+use super::key::StoredKey;
 use super::kind::RowKind;
-use super::message::StoredKey;
 use super::park::Delay;
 use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;

@@ -1,9 +1,8 @@
-//! A message to store, and its ordering key.
+//! A message to store.
 
 use std::time::SystemTime;
 
-use inbox_core::__internal::storable_key;
-
+use super::key::{PARKED_IN_ORDER, StoredKey};
 use super::park::WaitingMessage;
 use crate::db::driver::time::microseconds;
 
@@ -17,30 +16,22 @@ pub(crate) struct NewMessage<'a> {
     pub(crate) ordering_key: Option<&'a StoredKey>,
     /// When the message is due, or `None` if it is due immediately.
     pub(crate) not_before: Option<SystemTime>,
+    /// Whether its handler is inline, so that it only waits for the earlier rows of its key.
+    pub(crate) is_parked: bool,
 }
 
 impl NewMessage<'_> {
+    /// Returns the value of the column `is_stored`.
+    pub(in crate::db) const fn is_stored(&self) -> i32 {
+        if self.is_parked { PARKED_IN_ORDER } else { 1 }
+    }
+
     /// Returns the due time in microseconds since 1970.
     pub(in crate::db) fn due(&self) -> Option<i64> {
         microseconds(self.not_before?)
             .min(MAX_DUE_TIME)
             .try_into()
             .ok()
-    }
-}
-
-/// An ordering key as it is stored.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct StoredKey(pub(super) String);
-
-impl StoredKey {
-    /// Replaces a key that has a NUL or more than 255 bytes with `sha256:` and its hash.
-    pub(crate) fn new(key: &str) -> Self {
-        Self(storable_key(key).into_owned())
-    }
-
-    pub(crate) fn as_str(&self) -> &str {
-        &self.0
     }
 }
 

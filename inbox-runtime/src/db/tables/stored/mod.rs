@@ -3,6 +3,7 @@
 //! `kind.rs` says what a row can hold, and `values/status.rs` which statuses it can have.
 
 pub(in crate::db) mod heads;
+pub(in crate::db) mod key;
 pub(in crate::db) mod kind;
 pub(in crate::db) mod lease;
 pub(in crate::db) mod message;
@@ -17,9 +18,10 @@ pub(in crate::db) mod rowwise;
 mod subscriptions;
 mod unidentified;
 
+pub(crate) use key::StoredKey;
 pub(crate) use kind::RowKind;
 pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage, REAPER_BATCH_SIZE};
-pub(crate) use message::{Inserted, NewMessage, StoredKey};
+pub(crate) use message::{Inserted, NewMessage};
 pub(crate) use notify::Notification;
 pub(crate) use oldest::OldestRows;
 pub(crate) use order::FirstRow;

@@ -16,15 +16,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::key::{PARKED_IN_ORDER, StoredKey};
 use super::lease::{FinishedHead, Lease, REAPER_BATCH_SIZE};
-use super::message::StoredKey;
 use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::position::Position;
-use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
+use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Stopped, Waiting};
 use crate::db::values::status::{IS_NOT_OVER, IS_OVER, MessageStatus};
 
 /// Returns the name of the lock for adding to and advancing a consumer's ordering keys.
@@ -35,9 +35,14 @@ pub(in crate::db) fn order_lock(consumer: &str) -> String {
 /// Selects the id and status of a key's head, or else of its oldest waiting row. This is a single index lookup, because
 /// of the order of the [statuses](MessageStatus). PostgreSQL has `first_row` instead.
 pub(in crate::db) fn select_head(table: &str, consumer: &str, key: &str) -> String {
+    let first = first_unfinished(consumer, key, 1);
+    format!("SELECT id, status FROM {table} WHERE {first}")
+}
+
+/// Returns the SQL that follows WHERE, for the first unfinished rows of a key.
+fn first_unfinished(consumer: &str, key: &str, limit: usize) -> String {
     format!(
-        "SELECT id, status FROM {table} WHERE consumer_name = {consumer} AND ordering_key = {key} \
-         AND {IS_NOT_OVER} ORDER BY status, id LIMIT 1"
+        "consumer_name = {consumer} AND ordering_key = {key} AND {IS_NOT_OVER} ORDER BY status, id LIMIT {limit}"
     )
 }
 
@@ -111,8 +116,47 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(true)
     }
 
-    /// Like [`advance`](Self::advance), for an operator action. The action may have requeued older rows, so a pending
-    /// head returns to `waiting` first. This waits for locked rows, because it leaves no reminder.
+    /// Takes a leased row out of its ordering key, and advances that key. Returns `false` if the lease was lost.
+    pub(crate) async fn leave_key(
+        &mut self,
+        consumer: &str,
+        lease: Lease,
+        key: &StoredKey,
+    ) -> sqlx::Result<bool> {
+        self.lock_order(consumer).await?;
+        if !self.hold(lease).await? {
+            return Ok(false);
+        }
+        self.update("ordering_key = NULL", &has_id([lease.row]))
+            .await?;
+        self.reorder(consumer, &[key.as_str()]).await.and(Ok(true))
+    }
+
+    /// Returns the ids of a key's first unfinished rows, in the order in which they will run.
+    pub(crate) async fn unfinished_of(
+        &mut self,
+        consumer: &str,
+        key: &StoredKey,
+        limit: usize,
+    ) -> sqlx::Result<Vec<i64>> {
+        let (consumer, key) = (Db::text_literal(consumer), Db::text_literal(key.as_str()));
+        self.ids(&first_unfinished(&consumer, &key, limit)).await
+    }
+
+    /// Ends the blocks of heads that were parked for an inline handler. Only a process of format 1 makes those, because
+    /// it takes such a row for a stored one. The reaper then advances their keys.
+    pub(super) async fn unblock_parked(&mut self, first: &[FirstRow]) -> sqlx::Result<()> {
+        let stopped = with_status(first, Stopped);
+        if !stopped.is_empty() {
+            let parked = format!("{} AND is_stored = {PARKED_IN_ORDER}", has_id(stopped));
+            let ended = format!("status = {Dead}, claimed_at = {}", Db::CURRENT_TIME);
+            self.update_unlocked(&ended, &parked).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`advance`](Self::advance), outside the usual course of a key. Older rows may have been requeued, so a
+    /// pending head returns to `waiting` first. This waits for locked rows, because it leaves no reminder.
     pub(in crate::db) async fn reorder(
         &mut self,
         consumer: &str,

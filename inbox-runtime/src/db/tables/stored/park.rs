@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use super::key::{PARKED_IN_ORDER, StoredKey};
 use super::rows::StoredRows;
-use crate::db::driver::dialect::Dialect;
+use crate::db::database::Storing;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::values::content::{Content, Difference};
 use crate::db::values::failure_text::FailureText;
-use crate::db::values::status::MessageStatus::{Dead, Done, Stopped};
+use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Stopped, Waiting};
 
 /// The time until a row's next attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,15 +26,20 @@ pub(crate) struct WaitingMessage<'a> {
     pub(crate) content: Content<'a>,
 }
 
-impl<Db: Dialect> StoredRows<'_, Db> {
-    /// Parks a message that was received `age` ago. An unfinished row with the same key stays unchanged.
+impl<Db: Storing> StoredRows<'_, Db> {
+    /// Parks a message that was received `age` ago, behind the rows of its `ordering_key`. The transaction must hold
+    /// its claim, and have found no unfinished row with its id.
     pub(crate) async fn park(
         &mut self,
         message: &WaitingMessage<'_>,
+        ordering_key: Option<&StoredKey>,
         age: Duration,
         delay: Delay,
         error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
+        if ordering_key.is_some() {
+            self.lock_order(message.key.consumer).await?;
+        }
         message
             .key
             .query::<Db>(Db::sql(self.statements).park.text())
@@ -50,7 +56,21 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;
-        Ok(())
+        let Some(ordering_key) = ordering_key.map(StoredKey::as_str) else {
+            return Ok(());
+        };
+        // Storing needs no claim, so another process may have stored a copy meanwhile. That row has its key already.
+        let update = message.key.query::<Db>(format!(
+            "UPDATE {} SET ordering_key = $3, is_stored = {PARKED_IN_ORDER}, status = {Waiting} \
+             WHERE {BY_KEY} AND status = {Pending} AND is_retry = 1",
+            self.table
+        ));
+        update
+            .id(ordering_key)
+            .uncached()
+            .execute(self.conn)
+            .await?;
+        self.reorder(message.key.consumer, &[ordering_key]).await
     }
 
     /// Compares a message with the unfinished row that has its key. Returns `None` if there is no such row.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use inbox_core::__internal::errors::inbox_table_error;
 
-use super::message::{NewMessage, StoredKey};
+use super::key::StoredKey;
+use super::message::NewMessage;
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
 use crate::db::database::Storing;
@@ -122,6 +123,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 return Err(inbox_table_error(ID_TOO_LOW.to_owned(), None));
             }
             self.advance(&first, reached).await?;
+            if new.iter().any(|one| one.is_parked) {
+                self.unblock_parked(&first).await?;
+            }
         }
         Ok(known)
     }

@@ -2,8 +2,9 @@
 
 use std::slice;
 
+use super::key::StoredKey;
 use super::lease::{LeaseTerms, LeasedMessage, Nonce};
-use super::message::{Inserted, NewMessage, StoredKey};
+use super::message::{Inserted, NewMessage};
 use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
 use crate::db::database::{Backend, Storing};
@@ -49,7 +50,7 @@ fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) ->
     const BOUND: usize = 8;
     let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
     let created_at = time_literal::<Db>(received.message.key.created_at);
-    let parameters = format!("{parameters}, {created_at}");
+    let parameters = format!("{parameters}, {created_at}, {}", received.is_stored());
     let parameters = ("parameters", &*parameters);
     let status = (
         "status",

@@ -1,0 +1,176 @@
+//! A key that waits for long does so in the database, and returns to the inline path afterward.
+
+use std::pin::pin;
+
+use inbox_guarantees::{BuilderExt as _, eventually, on_each_database};
+use inbox_runtime::adapter::Disposition;
+use inbox_runtime::admin::{Filter, WaitingState};
+use sqlx::Postgres;
+
+use super::{HOUR, Handlers, Run, SOON, Shop, ids};
+
+const PREFETCH: usize = 32;
+
+/// Parks `a-0` for an hour, with this many messages behind it.
+async fn with_waiting_key<Db: Handlers>(behind: usize) -> (Shop<Db>, inbox_guarantees::Running) {
+    let shop = Shop::<Db>::new().await;
+    shop.plan.set("a-0", [Run::RetryAfter(HOUR)]);
+    let inbox = shop.inbox().prefetch(PREFETCH).register(Db::by_source());
+    let running = inbox.start().await;
+    shop.publish(ids("a", 0..=behind));
+    shop.publish(ids("b", 0..3));
+    shop.sandbox.until_acked().await;
+    assert_eq!(shop.sandbox.ledger().await, ids("b", 0..3));
+    (shop, running)
+}
+
+async fn a_backlog_runs_in_order_after_a_restart<Db: Handlers>(behind: usize) {
+    let (shop, running) = with_waiting_key::<Db>(behind).await;
+    running.stop().await;
+    let running = shop.inbox().register(Db::by_source()).start().await;
+    shop.publish(ids("a", [behind + 1]));
+    shop.sandbox.until_acked().await;
+    shop.retry_now().await;
+    for booked in (1000..behind).step_by(1000) {
+        eventually("progress", || async {
+            shop.sandbox.ledger_total().await >= booked as i64
+        })
+        .await;
+    }
+    shop.until_finished().await;
+
+    let rows = shop.sandbox.count("inbox_messages").await;
+    shop.publish(ids("a", [behind + 2]));
+    shop.sandbox.until_acked().await;
+    assert_eq!(shop.booked("a").await, ids("a", 0..=behind + 2));
+    assert_eq!(
+        shop.sandbox.count("inbox_messages").await,
+        rows,
+        "the key is not inline again"
+    );
+    running.stop().await;
+}
+
+on_each_database!(
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_waiting_key_holds_up_no_other_and_then_runs_in_order() {
+        a_backlog_runs_in_order_after_a_restart::<Db>(5 * PREFETCH).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_busy_key_returns_to_the_inline_path_under_traffic() {
+        let (shop, running) = with_waiting_key::<Db>(200).await;
+        let mut published = 201;
+        {
+            // The broker always has more messages than the inbox can take.
+            let mut traffic = pin!(async {
+                loop {
+                    if shop.sandbox.broker.queue_state("orders").ready < 4 * PREFETCH {
+                        shop.publish(ids("a", published..published + 4 * PREFETCH));
+                        published += 4 * PREFETCH;
+                    }
+                    tokio::time::sleep(SOON / 3).await;
+                }
+            });
+            shop.retry_now().await;
+            shop.sandbox
+                .until_count(1, "ledger WHERE msg_id = 'a-0'")
+                .await;
+            let inline = "ledger WHERE msg_id LIKE 'a-%' AND NOT EXISTS \
+                (SELECT 1 FROM inbox_messages WHERE message_id = msg_id)";
+            tokio::select! {
+                () = &mut traffic => {}
+                () = eventually("the key runs inline", || async { shop.sandbox.count(inline).await > 0 }) => {}
+            }
+        }
+        shop.until_finished().await;
+        assert_eq!(shop.booked("a").await, ids("a", 0..published));
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn operators_see_a_waiting_key_with_its_head() {
+        let (shop, running) = with_waiting_key::<Db>(2).await;
+        let (admin, all) = (shop.sandbox.admin().await, Filter::new());
+        let blocked = admin.messages().blocked(&all).await.unwrap().entries;
+        let blocked = Vec::from_iter(blocked.iter().map(|key| {
+            (
+                &*key.ordering_key,
+                &*key.message_id,
+                key.blocked_messages,
+                key.failure.as_deref(),
+            )
+        }));
+        assert_eq!(blocked, [("a", "a-0", 2, Some("as planned"))]);
+        let waiting = admin.messages().waiting(&all).await.unwrap();
+        let states = Vec::from_iter(waiting.iter().map(|it| it.state));
+        assert_eq!(
+            states,
+            [
+                WaitingState::Delayed,
+                WaitingState::Blocked,
+                WaitingState::Blocked
+            ]
+        );
+
+        admin
+            .messages()
+            .retry_now(&all.clone().all_consumers(), drop)
+            .await
+            .unwrap();
+        shop.until_finished().await;
+        // A rerun would reach only the few messages that happened to wait.
+        assert_eq!(admin.messages().count_processed(&all).await.unwrap(), 0);
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_parked_head_that_an_older_version_has_stopped_blocks_only_until_the_next_message() {
+        let (shop, running) = with_waiting_key::<Db>(2).await;
+        let stop = "UPDATE inbox_messages SET status = 'stopped', next_attempt_at = stored_at WHERE message_id = 'a-0'";
+        shop.sandbox.run(stop).await;
+        shop.publish(["a-3"]);
+        shop.until_finished().await;
+        assert_eq!(shop.booked("a").await, ids("a", 1..4));
+        running.stop().await;
+    }
+);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_messages_make_room_in_a_full_prefetch_and_never_return_to_the_broker() {
+    let shop = Shop::<Postgres>::new().await;
+    let failing = Vec::from_iter((0..3 * PREFETCH).map(|key| format!("{key}-0")));
+    for id in &failing {
+        shop.plan.set(id, [Run::RetryAfter(HOUR)]);
+    }
+    shop.publish(failing);
+    shop.publish(["healthy-0"]);
+    let retry = inbox_runtime::config::RetryPolicy::default().max_delay_in_memory(HOUR * 2);
+    let inbox = shop.inbox().prefetch(PREFETCH).retry(retry);
+    let running = inbox.register(Postgres::by_source()).start().await;
+    shop.sandbox.until_count(1, "ledger").await;
+    let settled = shop.sandbox.broker.settled();
+    assert!(settled.iter().all(|it| it.disposition == Disposition::Ack));
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_wait_in_memory_holds_the_key_without_a_row() {
+    let shop = Shop::<Postgres>::new().await;
+    shop.plan.set("a-0", [Run::RetryAfter(SOON * 10)]);
+    let running = shop.inbox().register(Postgres::by_source()).start().await;
+    shop.publish(ids("a", 0..3));
+    shop.sandbox.until_acked().await;
+    assert_eq!(shop.booked("a").await, ids("a", 0..3));
+    assert_eq!(shop.sandbox.count("inbox_messages").await, 0);
+    running.stop().await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn ten_thousand_messages_wait_behind_one_and_then_run_in_order() {
+        a_backlog_runs_in_order_after_a_restart::<Postgres>(10_000).await;
+    }
+}
