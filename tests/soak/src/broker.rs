@@ -11,7 +11,7 @@ use inbox_runtime::brokers::nats::Nats;
 use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 use inbox_runtime::brokers::redis::Redis;
 use inbox_runtime::brokers::sqs::Sqs;
-use inbox_runtime::{InboxBuilder, InboxDatabase};
+use inbox_runtime::{InboxBuilder, InboxDatabase, SourceConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -117,7 +117,15 @@ impl Queue {
             name: &str,
             source: impl Source,
         ) -> (InboxBuilder<Db>, Record) {
+            let keeps_order = source.capabilities().acks_in_order;
             let (source, record) = Recorded::new(source);
+            let source = SourceConfig::new(source);
+            // Several processes share each queue, so only Kafka's partitions keep an order.
+            let source = if keeps_order {
+                source
+            } else {
+                source.unordered()
+            };
             (inbox.source(name, source), record)
         }
         let Self { broker, url, name } = self;

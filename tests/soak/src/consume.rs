@@ -38,6 +38,7 @@ use crate::citus::handlers::{self, Isolation};
 use crate::database::Engine;
 use crate::deploys;
 use crate::message::{Action, NEEDS_REPLAY, NEIGHBOR, PARCELS, PLACES, Task};
+use crate::ordered;
 use crate::pooler::Pooler;
 use crate::rollover;
 use crate::services::{Service, Services};
@@ -60,6 +61,8 @@ pub(crate) enum Role {
     Calls {
         is_gated: bool,
     },
+    /// The service whose inline handler must keep the order.
+    Ordered,
     Rollover(rollover::Role),
     Citus(Isolation),
     Replica(deploys::Service),
@@ -133,6 +136,14 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// A shutdown signal that several tasks can await.
 type Stop = Shared<oneshot::Receiver<()>>;
 
+/// Returns a policy with short delays, of which only the first few are spent in memory.
+pub(crate) fn quick_retries() -> RetryPolicy {
+    RetryPolicy::default()
+        .max_delay_in_memory(Duration::from_millis(300))
+        .first_delay(Duration::from_millis(30))
+        .max_delay(Duration::from_millis(500))
+}
+
 /// The state that all tasks of this process share.
 struct Process {
     config: Config,
@@ -200,16 +211,12 @@ impl Process {
     ) -> InboxBuilder<Db> {
         let process = Arc::clone(self);
         builder
-            .retry(
-                RetryPolicy::default()
-                    .max_delay_in_memory(Duration::from_millis(300))
-                    .first_delay(Duration::from_millis(30))
-                    .max_delay(Duration::from_millis(500)),
-            )
+            .retry(quick_retries())
             .on_fail_point(move |step, id| process.reach(step, id))
     }
 
     fn reach(&self, step: FailPoint, id: &str) {
+        tally::LEASES.fetch_add((step == FailPoint::AfterLease).into(), Ordering::Relaxed);
         let reached = tally::FAIL_POINTS.fetch_add(1, Ordering::Relaxed) + 1;
         if self.config.dies_at == Some(reached) {
             self.tell();
@@ -498,6 +505,12 @@ on_each_database!(
                 )
                 .await;
             }
+            Role::Ordered => {
+                let inbox = process.configure(process.inbox(&pool, []));
+                let inbox = ordered::configure(inbox, &process.config);
+                run_until(&process, [inbox], stop.map(drop)).await;
+            }
+            Role::Replica(service) => service.serve_failing(&process.config, pool, stop).await,
             role => unreachable!("{role:?} needs PostgreSQL"),
         }
     }

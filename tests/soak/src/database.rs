@@ -42,6 +42,11 @@ pub(crate) trait SoakDatabase: TestDatabase {
     const ADD_COLUMN: &str = "ALTER TABLE accounts ADD COLUMN note TEXT";
     /// Reads the column `payload` inside `concat`.
     const PAYLOAD_AS_TEXT: &str = "payload";
+    /// Statements that fail with a conflict, and by losing their connection.
+    const FAULTS: &[&str];
+    /// Keeps other sessions from writing to the ledger, until [`UNLOCK`](Self::UNLOCK).
+    const LOCK: &str;
+    const UNLOCK: &str = "ROLLBACK";
 
     /// Installs an adjustable clock, if the database has a server.
     async fn install_clock(_pool: &Pool<Self>) {}
@@ -51,6 +56,11 @@ impl SoakDatabase for Postgres {
     const ENGINE: Engine = Engine::Postgres;
     const SERVER: Option<&'static str> = Some("postgres");
     const PAYLOAD_AS_TEXT: &str = "convert_from(payload, 'UTF8')";
+    const FAULTS: &[&str] = &[
+        "DO $$ BEGIN RAISE deadlock_detected; END $$",
+        "SELECT pg_terminate_backend(pg_backend_pid())",
+    ];
+    const LOCK: &str = "BEGIN; LOCK TABLE ledger, inbox_messages IN SHARE MODE";
 
     async fn install_clock(pool: &Pool<Self>) {
         clock::install(pool).await;
@@ -60,6 +70,12 @@ impl SoakDatabase for Postgres {
 impl SoakDatabase for MySql {
     const ENGINE: Engine = Engine::MySql;
     const SERVER: Option<&'static str> = Some("mysql");
+    const FAULTS: &[&str] = &[
+        "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213",
+        "KILL CONNECTION_ID()",
+    ];
+    const LOCK: &str = "LOCK TABLES ledger READ";
+    const UNLOCK: &str = "UNLOCK TABLES";
 
     async fn install_clock(pool: &Pool<Self>) {
         clock::install(pool).await;
@@ -71,4 +87,7 @@ impl SoakDatabase for Sqlite {
     const SERVER: Option<&'static str> = None;
     // SQLite writers do not queue, so the usual five seconds may not be enough under load.
     const ADD_COLUMN: &str = "PRAGMA busy_timeout = 60000; ALTER TABLE accounts ADD COLUMN note TEXT; PRAGMA busy_timeout = 5000";
+    // No statement can fake these. Processes conflict only when they wait too long for the write lock.
+    const FAULTS: &[&str] = &[];
+    const LOCK: &str = "PRAGMA busy_timeout = 60000; BEGIN IMMEDIATE";
 }

@@ -2,7 +2,6 @@
 //!
 //! Sessions and leases keep their default timeouts, so a stop that leaves one to expire shows as a long wait.
 
-use std::collections::HashMap;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -17,22 +16,23 @@ use inbox_runtime::brokers::nats::Nats;
 use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 use inbox_runtime::brokers::redis::Redis;
 use inbox_runtime::testing::TimeLimit;
-use inbox_runtime::{Envelope, Inbox, MessageId, SourceConfig, Tx, inbox_handler};
+use inbox_runtime::{Inbox, InboxBuilder, MessageId, SourceConfig, Tx, inbox_handler};
 use lapin::types::AMQPValue;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use sqlx::{PgPool, Postgres};
+use sqlx::{MySql, Pool, Postgres, Sqlite};
 use tokio::time::sleep;
 
 use crate::broker::{Broker, Queue};
-use crate::consume::{Config, Role};
+use crate::consume::{Config, Role, quick_retries};
 use crate::database::Engine;
 use crate::options::Options;
-use crate::pair::compare;
+use crate::ordered::{self, Failing, KEYS, order};
+use crate::run::until;
+use crate::verdict::waiting;
 
 const REPLICAS: usize = 3;
 const DEPLOYS: usize = 2;
-const KEYS: i64 = 10;
 
 /// The messages that wait at each stop. That is more than the default prefetch, so some are still at the broker.
 const BACKLOG: i64 = 10 * KEYS;
@@ -89,6 +89,21 @@ impl Setup {
 
     const fn is_ordered(self) -> bool {
         !matches!(self, Self::Shared(_))
+    }
+
+    /// Returns the services that read this queue, each with its database.
+    fn services(self) -> impl Iterator<Item = (Service, Engine)> {
+        let mut modes = vec![(Mode::Inline, Engine::Postgres)];
+        // Without order, the other handlers would add nothing that an inline one does not show.
+        if self.is_ordered() {
+            modes.extend([Mode::Stored, Mode::Failing].map(|mode| (mode, Engine::Postgres)));
+        }
+        if self == (Self::Kafka { partitions: 2 }) {
+            modes.extend([Engine::MySql, Engine::Sqlite].map(|engine| (Mode::Failing, engine)));
+        }
+        modes
+            .into_iter()
+            .map(move |(mode, engine)| (Service { setup: self, mode }, engine))
     }
 
     fn describe(self) -> String {
@@ -154,16 +169,26 @@ impl Setup {
             Self::QuorumQueue | Self::OneUnacked => source.prefetch(1),
             // A source without a broker would otherwise have other default places than the stream.
             Self::OneReader => source.id("header:message-id"),
+            Self::Shared(_) => source.unordered(),
             _ => source,
         }
     }
+}
+
+/// The handler of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+enum Mode {
+    Inline,
+    Stored,
+    /// Inline, with the injected failures of [`ordered`]. Only this handler runs on every database.
+    Failing,
 }
 
 /// The service that is deployed.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Service {
     setup: Setup,
-    is_stored: bool,
+    mode: Mode,
 }
 
 #[inbox_handler(consumer = "billing", order_by = "payload:/account")]
@@ -183,14 +208,35 @@ async fn charge_stored(
 }
 
 impl Service {
-    /// Runs one replica until `stop`, in its own process.
-    pub(crate) async fn serve(self, config: &Config, pool: PgPool, stop: impl Future) {
-        let source = self.setup.source(&config.queues[0], config.slot);
-        let builder = Inbox::builder(pool).source("orders", source);
-        let builder = builder.register(match self.is_stored {
-            true => charge_stored::handler(),
-            false => charge::handler(),
-        });
+    /// Runs one replica on PostgreSQL until `stop`, in its own process.
+    pub(crate) async fn serve(self, config: &Config, pool: Pool<Postgres>, stop: impl Future) {
+        let builder = match self.mode {
+            Mode::Inline => Inbox::builder(pool).register(charge::handler()),
+            Mode::Stored => Inbox::builder(pool).register(charge_stored::handler()),
+            Mode::Failing => return self.serve_failing(config, pool, stop).await,
+        };
+        self.run_replica(config, builder, stop).await;
+    }
+
+    /// Runs one replica with the failing handler, on any database.
+    pub(crate) async fn serve_failing<Db: Failing>(
+        self,
+        config: &Config,
+        pool: Pool<Db>,
+        stop: impl Future,
+    ) {
+        let builder =
+            Db::register_failing(Inbox::builder(pool).retry(quick_retries()), config.slot);
+        self.run_replica(config, builder, stop).await;
+    }
+
+    async fn run_replica<Db: Failing>(
+        self,
+        config: &Config,
+        builder: InboxBuilder<Db>,
+        stop: impl Future,
+    ) {
+        let builder = builder.source("orders", self.setup.source(&config.queues[0], config.slot));
         let inbox = builder.build().await.expect("failed to build the inbox");
         let monitor = inbox.monitor();
         tokio::spawn(async move {
@@ -203,7 +249,11 @@ impl Service {
     /// Returns the first columns of its row in the table.
     fn describe(self) -> String {
         let (broker, queue) = (self.setup.broker().name(), self.setup.describe());
-        let mode = if self.is_stored { "stored" } else { "inline" };
+        let mode = match self.mode {
+            Mode::Inline => "inline",
+            Mode::Stored => "stored",
+            Mode::Failing => "inline, failing",
+        };
         format!("{broker} | {queue} | {mode}")
     }
 }
@@ -214,21 +264,21 @@ pub(crate) async fn run(options: &Options, brokers: &[Broker]) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     let mut summary = "| broker | longest wait |\n|---|---:|".to_owned();
     println!(
-        "| broker | queue | mode | messages | out of order | lost | doubled | longest wait |\n\
-         |---|---|---|---:|---:|---:|---:|---:|"
+        "| broker | queue | mode | database | messages | out of order | lost | doubled | longest wait |\n\
+         |---|---|---|---|---:|---:|---:|---:|---:|"
     );
     for &broker in brokers {
         let mut longest = Duration::ZERO;
         for setup in Setup::ALL.into_iter().filter(|it| it.broker() == broker) {
-            // Without order, a stored handler would add nothing that an inline one does not show.
-            for is_stored in [false]
-                .into_iter()
-                .chain(setup.is_ordered().then_some(true))
-            {
-                let mut run = Run::new(Service { setup, is_stored }, &options.log).await;
-                Box::pin(run.deploy(&mut rng)).await;
-                longest = longest.max(run.longest_wait);
-                if !run.judge().await {
+            for (service, engine) in setup.services() {
+                let (log, rng) = (&options.log, &mut rng);
+                let (wait, is_good) = match engine {
+                    Engine::Postgres => Box::pin(deploy::<Postgres>(service, log, rng)).await,
+                    Engine::MySql => Box::pin(deploy::<MySql>(service, log, rng)).await,
+                    Engine::Sqlite => Box::pin(deploy::<Sqlite>(service, log, rng)).await,
+                };
+                longest = longest.max(wait);
+                if !is_good {
                     code = ExitCode::FAILURE;
                 }
             }
@@ -244,24 +294,35 @@ pub(crate) async fn run(options: &Options, brokers: &[Broker]) -> ExitCode {
     code
 }
 
+/// Deploys one service. Returns its longest wait, and whether it passed.
+async fn deploy<Db: Failing>(service: Service, log: &str, rng: &mut Rng) -> (Duration, bool) {
+    let mut run = Run::<Db>::new(service, log).await;
+    run.deploy(rng).await;
+    (run.longest_wait, run.judge().await)
+}
+
 /// The deploys of one service.
-struct Run {
+struct Run<Db: Failing> {
     service: Service,
-    sandbox: Sandbox<Postgres>,
+    sandbox: Sandbox<Db>,
     config: Config,
     publisher: Box<dyn Publisher>,
-    /// The number of the last order. Orders are numbered from 1, and take turns at the keys.
+    /// The number of the last order.
     published: i64,
     /// The longest time from a stop until its whole backlog had taken effect.
     longest_wait: Duration,
 }
 
-impl Run {
+impl<Db: Failing> Run<Db> {
     async fn new(service: Service, log: &str) -> Self {
-        let (sandbox, queue) = tokio::join!(Postgres::fresh(3), service.setup.create_queue());
+        let (sandbox, queue) = tokio::join!(Db::fresh(3), service.setup.create_queue());
+        // Only on MariaDB does a consumer process need the fake clock to connect.
+        if Db::ENGINE == Engine::MySql {
+            Db::install_clock(&sandbox.pool).await;
+        }
         let (role, publisher) = (Role::Replica(service), queue.publisher());
         Self {
-            config: Config::new(Engine::Postgres, role, &sandbox.url, vec![queue], log),
+            config: Config::new(Db::ENGINE, role, &sandbox.url, vec![queue], log),
             service,
             sandbox,
             publisher,
@@ -309,14 +370,15 @@ impl Run {
                 break;
             }
         }
+        // The row of a parked message can outlast its commit.
+        until(|| (), || async { waiting(&self.sandbox).await == 0 }).await;
         futures_util::future::join_all(replicas.into_iter().map(Consumer::stop)).await;
     }
 
-    /// Publishes a backlog, which nobody can store or charge until the returned transaction ends.
-    async fn pile_up(&mut self) -> sqlx::Transaction<'static, Postgres> {
-        let mut lock = self.sandbox.pool.begin().await.expect("no transaction");
-        let locking = sqlx::query("LOCK TABLE ledger, inbox_messages IN SHARE MODE");
-        locking.execute(&mut *lock).await.expect("no lock");
+    /// Publishes a backlog, which nobody can store or charge while the one connection of the returned pool has its lock.
+    async fn pile_up(&mut self) -> Pool<Db> {
+        let lock = self.sandbox.another_pool(1).await;
+        Db::run(&lock, Db::LOCK).await;
         let destination = self.config.queues[0].destination();
         for _ in 0..BACKLOG / KEYS {
             // A batch has one message for each key, because a publisher need not keep the order within a batch.
@@ -330,12 +392,12 @@ impl Run {
     }
 
     /// Releases the backlog once the stop has begun, and returns the time until all of it has taken effect.
-    async fn work_off(&self, lock: sqlx::Transaction<'_, Postgres>) -> Duration {
+    async fn work_off(&self, lock: Pool<Db>) -> Duration {
         let (began, mut time_limit) = (Instant::now(), TimeLimit::new(LIMIT));
         sleep(Duration::from_millis(100)).await;
-        lock.rollback().await.expect("no rollback");
-        let charged = "SELECT count(DISTINCT amount) FROM ledger";
-        while self.sandbox.number(charged).await < self.published && time_limit.has_time_left() {
+        Db::run(&lock, Db::UNLOCK).await;
+        while ordered::finished(&self.sandbox).await < self.published && time_limit.has_time_left()
+        {
             sleep(Duration::from_millis(50)).await;
         }
         began.elapsed()
@@ -343,21 +405,15 @@ impl Run {
 
     /// Prints the service's row. Returns `true` if each order was charged once, and in order where that is promised.
     async fn judge(self) -> bool {
-        let charges: Vec<i64> = sqlx::query_scalar("SELECT amount FROM ledger ORDER BY id")
-            .fetch_all(&self.sandbox.pool)
-            .await
-            .expect("no ledger");
-        let mut verdict = compare(
-            &Vec::from_iter((1..=self.published).map(id)),
-            &Vec::from_iter(charges.iter().copied().map(id)),
-        );
-        let mut out_of_order = "not promised".to_owned();
-        if self.service.setup.is_ordered() {
-            let overtaken = overtaken(&charges);
-            out_of_order = overtaken.len().to_string();
-            verdict.wrong.extend(overtaken);
-        }
-        let name = self.service.describe();
+        let is_failing = self.service.mode == Mode::Failing;
+        let mut verdict = ordered::judge(&self.sandbox, self.published, is_failing).await;
+        let out_of_order = if self.service.setup.is_ordered() {
+            verdict.overtaken.len().to_string()
+        } else {
+            verdict.overtaken.clear();
+            "not promised".to_owned()
+        };
+        let name = format!("{} | {}", self.service.describe(), Db::ENGINE.name());
         verdict.print_violations(&name);
         println!(
             "| {name} | {} | {out_of_order} | {} | {} | {:.1?} |",
@@ -379,40 +435,5 @@ fn keep_log_if(is_needed: bool, log: &Path) {
         eprintln!("  help: the replicas' log is in {}", log.display());
     } else {
         let _ = std::fs::remove_file(log);
-    }
-}
-
-fn id(number: i64) -> String {
-    format!("m-{number}")
-}
-
-fn order(number: i64) -> Envelope {
-    let account = format!("key-{}", number % KEYS);
-    let payload = json!({ "account": account, "amount": number }).to_string();
-    Envelope::new(payload).id(id(number)).key(account)
-}
-
-/// Names each order that took effect after a later one with its key.
-fn overtaken(charges: &[i64]) -> Vec<String> {
-    let (mut newest, mut overtaken) = (HashMap::new(), Vec::new());
-    for &number in charges {
-        let newest = newest.entry(number % KEYS).or_insert(number);
-        if number < *newest {
-            overtaken.push(format!("{} ran after {}", id(number), id(*newest)));
-        }
-        *newest = number.max(*newest);
-    }
-    overtaken
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_order_behind_a_later_one_with_its_key_is_overtaken() {
-        assert_eq!(overtaken(&[2, 1, 11, 12]), [""; 0]);
-        let found = overtaken(&[21, 2, 1, 11, 31]);
-        assert_eq!(found, ["m-1 ran after m-21", "m-11 ran after m-21"]);
     }
 }

@@ -19,6 +19,7 @@ mod fleet;
 mod message;
 mod operator;
 mod options;
+mod ordered;
 mod outages;
 mod pair;
 mod pooler;

@@ -24,6 +24,7 @@ use crate::message::{
 };
 use crate::operator::{BY, LABEL, Operator};
 use crate::options::Options;
+use crate::ordered::{Failing, Ordered};
 use crate::pooler::Pooler;
 use crate::producer::Producer;
 use crate::progress;
@@ -54,6 +55,8 @@ pub(crate) struct Report {
     pub(crate) chain_kills: usize,
     /// Waves that had all their steps in flight at once.
     pub(crate) full_waves: u64,
+    /// The counts of the service whose inline handler must keep the order.
+    pub(crate) ordered: Happened,
     pub(crate) verdict: Verdict,
     /// The consumers' log, which is only kept if the run failed.
     pub(crate) log_file: Option<PathBuf>,
@@ -68,21 +71,24 @@ struct Run<Db: SoakDatabase> {
 }
 
 /// Injects faults while messages are handled, drains the backlog, and checks every message's outcome.
-pub(crate) async fn run<Db: Calling>(options: &Options) -> Report {
+pub(crate) async fn run<Db: Calling + Failing>(options: &Options) -> Report {
     let counts = Arc::<Counts>::default();
     let mut run = Run::<Db>::prepare(options, &counts).await;
     let mut chain = Chain::<Db>::prepare(&run.fleet.config).await;
     let mut calls = Calls::<Db>::prepare(&run.fleet.config).await;
+    let ordered = Ordered::<Db>::prepare(&run.fleet.config).await;
     let log_file = run.fleet.log_file().to_owned();
     let progress = tokio::spawn(progress::show(Db::ENGINE, Arc::clone(&counts)));
 
     let (over, end) = watch::channel(false);
-    let (mut verdict, ()) = tokio::join!(
+    let (mut verdict, (), ()) = tokio::join!(
         Box::pin(run.strike_and_drain(options, &mut chain, &over)),
+        Box::pin(ordered.run(options.seed, end.clone())),
         Box::pin(calls.send_waves(options.seed, end))
     );
     let full_waves = calls.full_waves();
     calls.judge(&mut verdict).await;
+    let ordered = ordered.judge(&mut verdict).await;
     let chain_kills = chain.counts.now().kills_at_work;
     chain.judge(&mut verdict).await;
     verdict.wrong.append(&mut counts.now().violations);
@@ -104,6 +110,7 @@ pub(crate) async fn run<Db: Calling>(options: &Options) -> Report {
         happened,
         chain_kills,
         full_waves,
+        ordered,
         verdict,
         log_file,
     }

@@ -84,6 +84,16 @@ pub(crate) fn of(reports: &[Report]) -> String {
     count(&format!("waves of {WAVE} steps in flight"), &|of| {
         of.full_waves
     });
+    count("ordered inline: messages", &|of| {
+        number(of.ordered.produced)
+    });
+    count("  kills at work", &|of| number(of.ordered.kills_at_work));
+    count("  shutdowns and freezes", &|of| {
+        number(of.ordered.shutdowns + of.ordered.freezes)
+    });
+    count("  retries seen", &|of| of.ordered.tally.retries);
+    count("  leases of parked messages", &|of| of.ordered.tally.leases);
+    count("out of order", &|of| number(of.verdict.overtaken.len()));
     count("lost", &|of| number(of.verdict.lost.len()));
     count("duplicated", &|of| number(of.verdict.doubled.len()));
     count("other violations", &|of| number(of.verdict.wrong.len()));

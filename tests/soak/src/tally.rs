@@ -23,6 +23,8 @@ pub(crate) struct Tally {
     pub(crate) purge_batches: u64,
     pub(crate) outage_calls: u64,
     pub(crate) fail_points: u64,
+    /// Times that a stored or parked message was leased.
+    pub(crate) leases: u64,
     /// Times that a whole [`WAVE`](crate::calls::WAVE) of steps was in flight.
     pub(crate) full_waves: u64,
 }
@@ -38,6 +40,7 @@ impl Tally {
         self.purge_batches += other.purge_batches;
         self.outage_calls += other.outage_calls;
         self.fail_points += other.fail_points;
+        self.leases += other.leases;
         self.full_waves += other.full_waves;
     }
 
@@ -53,6 +56,7 @@ impl Tally {
             purge_batches: self.purge_batches - earlier.purge_batches,
             outage_calls: self.outage_calls - earlier.outage_calls,
             fail_points: self.fail_points - earlier.fail_points,
+            leases: self.leases - earlier.leases,
             full_waves: self.full_waves - earlier.full_waves,
         }
     }
@@ -65,6 +69,7 @@ pub(crate) static WIDER_ROWS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_WARNINGS: AtomicU64 = AtomicU64::new(0);
 static PURGE_BATCHES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static FAIL_POINTS: AtomicU64 = AtomicU64::new(0);
+pub(crate) static LEASES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static FULL_WAVES: AtomicU64 = AtomicU64::new(0);
 pub(crate) static OUTAGE_CALLS: AtomicU64 = AtomicU64::new(0);
 
@@ -80,6 +85,7 @@ pub(crate) fn of_this_process() -> Tally {
         purge_batches: PURGE_BATCHES.load(Ordering::Relaxed),
         outage_calls: OUTAGE_CALLS.load(Ordering::Relaxed),
         fail_points: FAIL_POINTS.load(Ordering::Relaxed),
+        leases: LEASES.load(Ordering::Relaxed),
         full_waves: FULL_WAVES.load(Ordering::Relaxed),
     }
 }

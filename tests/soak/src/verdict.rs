@@ -41,13 +41,18 @@ pub(crate) struct Verdict {
     pub(crate) lost: Vec<String>,
     /// Messages that have more than one ledger row, or more than one open dead letter.
     pub(crate) doubled: Vec<String>,
+    /// Messages that took effect after a later one with their ordering key.
+    pub(crate) overtaken: Vec<String>,
     /// All other violations.
     pub(crate) wrong: Vec<String>,
 }
 
 impl Verdict {
     pub(crate) fn is_good(&self) -> bool {
-        self.lost.is_empty() && self.doubled.is_empty() && self.wrong.is_empty()
+        self.lost.is_empty()
+            && self.doubled.is_empty()
+            && self.overtaken.is_empty()
+            && self.wrong.is_empty()
     }
 
     /// Prints the violations of the run `name` to stderr.
@@ -55,6 +60,7 @@ impl Verdict {
         for (what, messages) in [
             ("lost", &self.lost),
             ("duplicated", &self.doubled),
+            ("out of order", &self.overtaken),
             ("wrong", &self.wrong),
         ] {
             for message in messages.iter().take(NAMED) {
@@ -244,7 +250,7 @@ impl Verdict {
                 && let Some((other, its_row)) = last.insert(account, (name, row))
                 && its_row > row
             {
-                self.wrong
+                self.overtaken
                     .push(format!("{other} overtook {name} on {account}"));
             }
         }
