@@ -41,6 +41,10 @@ macro_rules! __conformance_cases {
                     "Each message takes effect once when a process is killed with SIGKILL at each fail point.";
                 Retried a_failed_message_is_retried_without_blocking_others
                     "A failed message is retried after a delay, while later messages complete.";
+                Ordered a_key_keeps_its_order_through_each_kind_of_retry
+                    "An inline key keeps its order through errors, delays, conflicts and lost database connections.";
+                Handover a_key_keeps_its_order_when_another_inbox_takes_over
+                    "An inline key keeps its order if the inbox stops while a message waits in memory or is parked.";
                 Poison poison_messages_are_dead_lettered_and_others_are_processed
                     "Messages that always fail are dead-lettered and acked, and the others are processed.";
                 BackPressure a_busy_inbox_receives_no_more_than_its_prefetch

@@ -1,7 +1,7 @@
 //! The messages, the handlers and the inbox that all cases use.
 
 use std::slice;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use inbox_runtime::__internal::{
@@ -19,8 +19,8 @@ use tokio::task::JoinHandle;
 
 const ATTEMPTS: u32 = 4;
 
-/// Longer than any restart of a broker, so that nothing is parked.
-const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
+/// Longer than any restart of a broker, so that no message is parked for the length of its delay.
+const MAX_IN_MEMORY: Duration = Duration::from_secs(5 * 60);
 
 /// Records the handler's calls and releases slow messages. A message's id selects the behavior: see [`Bill`].
 #[derive(Debug, Clone)]
@@ -28,7 +28,8 @@ pub(crate) struct Probe(Arc<State>);
 
 #[derive(Debug)]
 struct State {
-    entered: Mutex<Vec<String>>,
+    /// The message id and the attempt of each call.
+    entered: Mutex<Vec<(String, u32)>>,
     permits: Semaphore,
 }
 
@@ -40,11 +41,23 @@ impl Probe {
         }))
     }
 
+    fn calls(&self) -> MutexGuard<'_, Vec<(String, u32)>> {
+        let entered = self.0.entered.lock();
+        entered.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn enter(&self, incoming: &Incoming<'_>) {
+        let id = incoming.id().as_str().to_owned();
+        self.calls().push((id, incoming.attempt()));
+    }
+
     /// Returns how many times the `billing` handler was called with the message.
     pub(crate) fn entered(&self, id: &str) -> usize {
-        let entered = self.0.entered.lock();
-        let entered = entered.unwrap_or_else(PoisonError::into_inner);
-        entered.iter().filter(|entered| *entered == id).count()
+        self.calls().iter().filter(|(of, _)| of == id).count()
+    }
+
+    pub(crate) fn last_attempt(&self, id: &str) -> Option<u32> {
+        self.calls().iter().rfind(|(of, _)| of == id).map(|it| it.1)
     }
 
     /// Lets this number of slow messages finish.
@@ -98,11 +111,7 @@ impl Handler for Bill {
         Box::pin(async move {
             for one in incoming {
                 let id = one.id().as_str();
-                {
-                    let entered = self.0.0.entered.lock();
-                    let mut entered = entered.unwrap_or_else(PoisonError::into_inner);
-                    entered.push(id.to_owned());
-                }
+                self.0.enter(one);
                 bill("billing", slice::from_ref(one), tx).await?;
                 let failure = match id.split('-').next() {
                     Some("slow") => {
@@ -184,7 +193,7 @@ impl Handler for BillBatch {
     }
 }
 
-fn failed(error: impl Into<BoxError> + 'static) -> CallError {
+pub(crate) fn failed(error: impl Into<BoxError> + 'static) -> CallError {
     CallError::Handler(HandlerError::new(error))
 }
 
@@ -196,7 +205,7 @@ fn amount(incoming: &Incoming<'_>) -> Result<i64, DecodeError> {
         .ok_or_else(|| DecodeError::new("no amount"))
 }
 
-async fn bill(
+pub(crate) async fn bill(
     consumer: &str,
     incoming: &[Incoming<'_>],
     tx: &mut Tx<Sqlite>,
@@ -237,7 +246,7 @@ pub(crate) fn inbox(pool: &SqlitePool, source: impl Source, probe: &Probe) -> In
         .prefetch(2)
         .retry(
             RetryPolicy::default()
-                .max_delay_in_memory(NEVER_PARKED)
+                .max_delay_in_memory(MAX_IN_MEMORY)
                 .first_delay(Duration::from_millis(100))
                 .max_delay(Duration::from_millis(400)),
         )

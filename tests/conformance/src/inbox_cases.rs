@@ -57,8 +57,8 @@ pub(crate) async fn retried<R: Rig>() -> Checked {
     for id in ["later-1", "later-2"] {
         ensure_eq!(app.probe.entered(id), 2, "runs of `{id}`");
     }
-    if app.queue.capabilities().max_delay.is_none() {
-        ensure_eq!(record.nacks(), 0, "nacks to a broker without delays");
+    if app.queue.capabilities().peer == Peer::Broker {
+        ensure_eq!(record.nacks(), 0, "nacks of messages that wait for a retry");
     }
     app.ensure_billed_once(ids).await
 }

@@ -66,6 +66,15 @@ impl Ledger {
         Ok(rows.bind(id).fetch_one(&self.pool).await?)
     }
 
+    /// Returns the ids `KEY-..` in the order in which they were billed.
+    pub(crate) async fn ids_in_order(&self, key: &str) -> Result<Vec<String>, BoxError> {
+        let sql = "SELECT message_id FROM ledger WHERE message_id LIKE ? || '-%' ORDER BY id";
+        Ok(sqlx::query_scalar(sql)
+            .bind(key)
+            .fetch_all(&self.pool)
+            .await?)
+    }
+
     /// Counts the rows for unprocessed messages: dead letters, waiting messages and failed attempts.
     pub(crate) async fn unfinished(&self) -> Result<i64, BoxError> {
         let sql = "SELECT (SELECT count(*) FROM inbox_dead_letters) + (SELECT count(*) FROM inbox_messages) \

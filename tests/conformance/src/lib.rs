@@ -215,6 +215,7 @@ mod runner;
 mod adapter_cases;
 mod crash_cases;
 mod inbox_cases;
+mod order_cases;
 
 pub use catalog::Case;
 pub use rig::{Ability, Rig, Setup};

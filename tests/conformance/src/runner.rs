@@ -9,7 +9,7 @@ use crate::catalog::Case;
 use crate::ensure::Checked;
 use crate::process::{self, new_runtime};
 use crate::rig::{Ability, Rig, Setup};
-use crate::{adapter_cases, crash_cases, gap_cases, inbox_cases};
+use crate::{adapter_cases, crash_cases, gap_cases, inbox_cases, order_cases};
 
 impl Case {
     /// Returns the reason why this case does not apply, or `None` if it does.
@@ -36,6 +36,7 @@ impl Case {
                 R::capabilities(Setup::Shared).await?
             }
             Self::Depth => return adapter_cases::lacks_depth::<R>().await,
+            Self::Ordered | Self::Handover => return order_cases::lacks_order::<R>().await,
             _ => return Ok(None),
         };
         let missing = match self {
@@ -73,6 +74,8 @@ impl Case {
             Self::FourProcesses => crash_cases::processes_share::<R>(entry, 4).await,
             Self::Window => crash_cases::beyond_the_window::<R>().await,
             Self::Retried => inbox_cases::retried::<R>().await,
+            Self::Ordered => order_cases::retries::<R>().await,
+            Self::Handover => order_cases::handover::<R>().await,
             Self::Poison => inbox_cases::poison::<R>().await,
             Self::BackPressure => inbox_cases::back_pressure::<R>().await,
             Self::GracefulShutdown => inbox_cases::shut_down::<R>(true).await,

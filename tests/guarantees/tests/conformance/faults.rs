@@ -35,6 +35,7 @@ pub(crate) enum Fault {
     AnswersOnce,
     SettlesTenAtMost,
     NeverReclaims,
+    SwapsRedeliveries,
     // Faults of an HTTP endpoint.
     AcceptsAtOnce,
     AcceptsNacks,

@@ -30,6 +30,7 @@ impl Manner for Itself {
             .max_delay(Duration::from_secs(60))
             .counts_nacks(false)
             .orders_by_key(true)
+            .redelivers_in_order(true)
     }
 }
 

@@ -91,7 +91,10 @@ impl<const EXTENDED: bool> Rig for JetStream<EXTENDED> {
         };
         // The shortest that the server accepts.
         let stream = json!({ "duplicate_window": nanoseconds(Duration::from_millis(100)) });
-        let consumer = json!({ "ack_wait": nanoseconds(ack_wait) });
+        let mut consumer = json!({ "ack_wait": nanoseconds(ack_wait) });
+        if setup == Setup::Ordered {
+            consumer["max_ack_pending"] = 1.into();
+        }
         let stream = TestStream::on(&url, stream, consumer).await;
         Ok(Self::on(stream, url, ack_wait, server).await)
     }

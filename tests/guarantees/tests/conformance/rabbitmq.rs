@@ -9,12 +9,15 @@ use inbox_guarantees::servers::OwnServer;
 use inbox_runtime::adapter::{Capabilities, Source as _};
 use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq, RabbitMqSource};
 use inbox_runtime::{BoxError, Envelope};
+use lapin::types::AMQPValue;
 use tokio::sync::RwLock;
 
 use super::shared::Server;
 
 /// The short ack deadline, as a server setting and as the source's setting.
 const WINDOW: (&str, Duration) = ("consumer_timeout = 5000", Duration::from_secs(5));
+
+const SINGLE_ACTIVE: &str = "x-single-active-consumer";
 
 pub(crate) struct Rabbit<const QUORUM: bool> {
     /// Replaced with a new connection after a restart.
@@ -24,6 +27,7 @@ pub(crate) struct Rabbit<const QUORUM: bool> {
     name: String,
     server: Server,
     window: Option<Duration>,
+    is_ordered: bool,
 }
 
 impl<const QUORUM: bool> Rabbit<QUORUM> {
@@ -42,6 +46,7 @@ impl<const QUORUM: bool> Rabbit<QUORUM> {
             name,
             server,
             window: None,
+            is_ordered: false,
         }
     }
 }
@@ -75,10 +80,17 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
             _ => Server::new("rabbitmq", setup),
         };
         let url = server.url("AMQP_URL");
-        let queue = TestQueue::on(&url, Self::KIND, &[]).await;
+        let is_ordered = setup == Setup::Ordered;
+        let mut arguments = Vec::new();
+        if is_ordered {
+            arguments.push((SINGLE_ACTIVE, AMQPValue::Boolean(true)));
+            arguments.extend(QUORUM.then_some(("x-delivery-limit", AMQPValue::LongInt(i32::MAX))));
+        }
+        let queue = TestQueue::on(&url, Self::KIND, &arguments).await;
         let window = (setup == Setup::ShortWindow).then_some(WINDOW.1);
         Ok(Self {
             window,
+            is_ordered,
             ..Self::on(queue, url, server)
         })
     }
@@ -90,7 +102,15 @@ impl<const QUORUM: bool> Rig for Rabbit<QUORUM> {
 
     fn source(&self) -> RabbitMqSource {
         let source = self.broker.queue(&self.name);
-        let source = source.declare(TestQueue::declaration(Self::KIND));
+        let declaration = TestQueue::declaration(Self::KIND);
+        let single = || declaration.clone().argument(SINGLE_ACTIVE, true);
+        let source = match (self.is_ordered, QUORUM) {
+            (false, _) => source.declare(declaration),
+            (true, false) => source.declare(single()),
+            (true, true) => source
+                .declare(single().unlimited_deliveries())
+                .delivery_limit(u32::MAX),
+        };
         match self.window {
             Some(window) => source.settle_window(window),
             None => source,
@@ -161,6 +181,8 @@ mod slow_classic {
         the_queue_depth_counts_waiting_messages: Depth,
         a_message_takes_effect_once_when_its_ack_is_lost: LostAck,
         a_failed_message_is_retried_without_blocking_others: Retried,
+        a_key_keeps_its_order_through_each_kind_of_retry: Ordered,
+        a_key_keeps_its_order_when_another_inbox_takes_over: Handover,
         poison_messages_are_dead_lettered_and_others_are_processed: Poison,
         the_inbox_recovers_after_a_broker_crash: Crash,
     }

@@ -22,6 +22,8 @@ pub(crate) struct Stream {
     stream: TestStream,
     lease: Duration,
     server: Server,
+    /// Whether each source has the same consumer name.
+    is_ordered: bool,
     /// Sources connect through this proxy, so that a case can cut their connections.
     tap: Tap,
 }
@@ -33,6 +35,7 @@ impl Stream {
             stream,
             lease,
             server,
+            is_ordered: false,
             tap,
         }
     }
@@ -53,12 +56,19 @@ impl Rig for Stream {
             Setup::ShortWindow => KEPT,
             _ => LEASE,
         };
-        Ok(Self::on(stream, lease, server).await)
+        Ok(Self {
+            is_ordered: setup == Setup::Ordered,
+            ..Self::on(stream, lease, server).await
+        })
     }
 
     fn source(&self) -> RedisSource {
-        let source = self.stream.source_at(self.tap.address());
-        source.consumer_name(unique("instance")).lease(self.lease)
+        let source = self.stream.source_at(self.tap.address()).lease(self.lease);
+        if self.is_ordered {
+            source
+        } else {
+            source.consumer_name(unique("instance"))
+        }
     }
 
     async fn publish(&self, messages: &[Envelope]) -> Result<(), BoxError> {

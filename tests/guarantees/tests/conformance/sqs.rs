@@ -49,7 +49,7 @@ impl<const FIFO: bool, const EXTENDED: bool> Rig for Queue<FIFO, EXTENDED> {
             Setup::Backlog => Server::new("sqs", Setup::OwnBroker),
             _ => Server::new("sqs", setup),
         };
-        let attributes = FIFO.then_some(("FifoQueue", "true"));
+        let attributes = (FIFO || setup == Setup::Ordered).then_some(("FifoQueue", "true"));
         Ok(Self {
             queue: TestQueue::on(&server.url("SQS_ENDPOINT"), attributes.as_slice()).await,
             visibility: match setup {

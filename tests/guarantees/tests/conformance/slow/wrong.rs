@@ -58,7 +58,8 @@ impl<const SECONDS: u64> Rig for Wrong<SECONDS> {
     fn source(&self) -> WrongSource {
         let mut capabilities = Capabilities::new()
             .max_delay(Duration::from_secs(60))
-            .counts_nacks(false);
+            .counts_nacks(false)
+            .redelivers_in_order(true);
         if self.window {
             capabilities = capabilities.settle_window(LEASE);
         }
@@ -154,6 +155,7 @@ impl Source for WrongSource {
             Box::new(WrongDeliveries {
                 deliveries,
                 shared: Arc::clone(&shared),
+                overtaken: None,
             }),
             shared,
         ))
@@ -184,12 +186,17 @@ impl Shared {
 struct WrongDeliveries {
     deliveries: Box<dyn Deliveries>,
     shared: Arc<Shared>,
+    /// A delivery that is yielded after the one that followed it.
+    overtaken: Option<Delivery>,
 }
 
 #[async_trait]
 impl Deliveries for WrongDeliveries {
     async fn next(&mut self) -> Result<Option<Delivery>, SourceError> {
         let shared = &self.shared;
+        if shared.deliveries.load(Ordering::SeqCst) > 1 && self.overtaken.is_some() {
+            return Ok(self.overtaken.take());
+        }
         loop {
             let mut delivery = match self.deliveries.next().await {
                 Ok(Some(delivery)) => delivery,
@@ -209,6 +216,10 @@ impl Deliveries for WrongDeliveries {
                 }
                 Fault::DropsRepetitions if delivery.redelivered => {
                     let _ = shared.one(number, Disposition::Ack).await;
+                    continue;
+                }
+                Fault::SwapsRedeliveries if delivery.redelivered && count == 1 => {
+                    self.overtaken = Some(delivery);
                     continue;
                 }
                 Fault::LosesWhatIsDropped => tokio::task::yield_now().await,
@@ -356,8 +367,7 @@ caught! {
         FanOut "timed out after";
     nacks_that_are_sent_as_acks: DropsNacks by
         Nacked "`m-1` did not arrive",
-        Retried "timed out after",
-        Poison "timed out after",
+        Handover "timed out after",
         GracefulShutdown "timed out after";
     delays_that_are_ignored: IgnoresDelays by
         Delayed "but the delay was";
@@ -404,6 +414,8 @@ caught! {
         AnyOrder "messages left";
     abandoned_deliveries_that_are_never_reclaimed: NeverReclaims by
         Unsettled "`m-2` did not arrive";
+    an_order_that_is_declared_but_not_kept: SwapsRedeliveries by
+        Handover "the order of the rows";
 }
 
 caught! {
