@@ -60,6 +60,12 @@ impl Probe {
         self.calls().iter().rfind(|(of, _)| of == id).map(|it| it.1)
     }
 
+    /// Waits until [`pass`](Self::pass) lets this message finish.
+    pub(crate) async fn wait(&self) -> Result<(), CallError> {
+        self.0.permits.acquire().await.map_err(failed)?.forget();
+        Ok(())
+    }
+
     /// Lets this number of slow messages finish.
     pub(crate) fn pass(&self, messages: usize) {
         self.0.permits.add_permits(messages);
@@ -115,8 +121,7 @@ impl Handler for Bill {
                 bill("billing", slice::from_ref(one), tx).await?;
                 let failure = match id.split('-').next() {
                     Some("slow") => {
-                        let permit = self.0.0.permits.acquire().await;
-                        permit.map_err(failed)?.forget();
+                        self.0.wait().await?;
                         None
                     }
                     Some("poison") => Some("it never works"),

@@ -39,7 +39,7 @@ const RETRIES: [(&str, usize, u32); 5] = [
     ("disconnected", 2, 0),
 ];
 
-/// Bills a message. If its id is `KEY-1`, it then fails as its key says, for the number of runs that `failures` returns.
+/// Bills a message. Then `KEY-0` waits for the probe, and `KEY-1` fails as its key says, `failures(KEY)` times.
 #[derive(Debug)]
 struct BillInOrder {
     probe: Probe,
@@ -70,7 +70,9 @@ impl Handler for BillInOrder {
                 let id = one.id().as_str();
                 self.probe.enter(one);
                 bill("billing", slice::from_ref(one), tx).await?;
-                if let Some(key) = id.strip_suffix("-1")
+                if id.ends_with("-0") {
+                    self.probe.wait().await?;
+                } else if let Some(key) = id.strip_suffix("-1")
                     && self.probe.entered(id) <= (self.failures)(key)
                 {
                     fail(key, tx).await?;
@@ -101,6 +103,10 @@ fn message(key: &str, number: usize) -> Envelope {
     Envelope::new(format!(r#"{{"account":"{key}","amount":100}}"#))
         .id(format!("{key}-{number}"))
         .message_type("OrderPlaced")
+}
+
+fn messages(key: &str) -> Vec<Envelope> {
+    (0..PER_KEY).map(|number| message(key, number)).collect()
 }
 
 /// Returns a prefetch with which the source redelivers in order, if there is one. Some brokers need it to be 1.
@@ -163,10 +169,15 @@ async fn finish<R: Rig>(
 pub(crate) async fn retries<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Ordered).await?;
     let keys = RETRIES.map(|(key, ..)| key);
-    let messages = (0..PER_KEY).flat_map(|number| keys.map(|key| message(key, number)));
-    app.queue.rig.publish(&Vec::from_iter(messages)).await?;
     let failures = |key: &str| RETRIES.iter().find(|it| it.0 == key).map_or(0, |it| it.1);
-    finish(&app, start(&app, failures).await?, &keys, PER_KEY).await?;
+    let inbox = start(&app, failures).await?;
+    // Other keys would keep the worker busy until a short delay is over, and nothing could overtake.
+    for (earlier, key) in keys.into_iter().enumerate() {
+        app.queue.rig.publish(&messages(key)).await?;
+        app.probe.pass(1);
+        app.until_billed((earlier + 1) * PER_KEY).await?;
+    }
+    finish(&app, inbox, &keys, PER_KEY).await?;
     for (key, failures, attempts) in RETRIES {
         let id = format!("{key}-1");
         ensure_eq!(
@@ -182,8 +193,8 @@ pub(crate) async fn handover<R: Rig>() -> Checked {
     let app = Fixture::<R>::new(Setup::Ordered).await?;
     // The parked key comes first, because a broker may deliver nothing behind a message that waits in memory.
     let keys = ["postponed", "error"];
-    let messages = keys.map(|key| Vec::from_iter((0..PER_KEY).map(|number| message(key, number))));
-    app.queue.rig.publish(&messages.concat()).await?;
+    app.queue.rig.publish(&keys.map(messages).concat()).await?;
+    app.probe.pass(keys.len());
     let (old, _) = start(&app, |_| usize::MAX).await?;
     let has_waited = |key| app.probe.entered(&format!("{key}-1")) >= 2;
     let both = async || Ok(keys.into_iter().all(has_waited));

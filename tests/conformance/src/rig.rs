@@ -14,7 +14,7 @@ use inbox_runtime::{BoxError, Envelope};
 /// If the source's [`Peer`](inbox_runtime::adapter::Peer) is a sender, as with webhooks, the rig plays that sender. It
 /// keeps each published message and resends it until the source accepts or [rejects](Self::refused) it.
 ///
-/// No case relies on the order in which messages arrive, unless the source declares that it acks or redelivers in order.
+/// No case relies on the order of arrival, unless the source declares that it acks or redelivers in order.
 #[async_trait]
 pub trait Rig: Sized + Send + Sync + 'static {
     /// The adapter's source.
@@ -166,8 +166,8 @@ pub enum Setup {
     OwnBroker,
     /// A queue with the shortest practical lease or settle window, declared in the source's [`Capabilities`].
     ShortWindow,
-    /// A queue with the settings that make it [redeliver in order](Capabilities::redelivers_in_order), if there are any.
+    /// A queue that is set up to [redeliver in order](Capabilities::redelivers_in_order), if the broker can do that.
     ///
-    /// One inbox at a time reads it, with a prefetch of 64, or of 1 if [`Source::inspect`] says that the order needs it.
+    /// One inbox at a time reads it, with a prefetch of 64, or of 1 if [`Source::inspect`] says that order needs it.
     Ordered,
 }
