@@ -372,12 +372,13 @@ mod rabbitmq {
     #[tokio::test(flavor = "multi_thread")]
     async fn any_other_queue_is_handed_over_while_a_handler_still_runs() {
         let (service, queue) = tokio::join!(Service::new(), TestQueue::new(Classic));
-        let builder = service.replica(queue.source()).register(charge::handler());
+        let source = || SourceConfig::new(queue.source()).unordered();
+        let builder = service.replica(source()).register(charge::handler());
         let old = builder.shutdown_timeout(Duration::from_mins(3));
         let old = old.start().await;
         publish(&queue, 1..=5).await;
         service.until_slow_runs().await;
-        let new = service.start_inline(queue.source()).await;
+        let new = service.start_inline(source()).await;
         tokio::join!(old.stop(), async {
             service.sandbox.until_count(4, "ledger").await;
             service.runs.pass(1);

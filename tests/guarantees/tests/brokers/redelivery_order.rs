@@ -1,15 +1,19 @@
-//! A stored handler with an ordering key keeps the producer's order through a lost connection, or `build()` warns and
-//! names the settings that would keep it.
+//! A stored handler with an ordering key keeps the producer's order through a lost connection, or `build()` refuses
+//! the key and names the settings that would keep it. If those cannot be read, it only warns.
 
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, TestDatabase as _, bill, environment,
-    eventually, nats, order, rabbitmq, redis,
+    eventually, nats, order, rabbitmq, redis, sqs, unique,
 };
+use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Source;
-use inbox_runtime::brokers::rabbitmq::QueueKind;
+use inbox_runtime::brokers::nats::Nats;
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 use inbox_runtime::brokers::redis::Redis;
+use inbox_runtime::brokers::webhooks::{HmacHeader, Webhook};
 use inbox_runtime::{Envelope, HandlerError, MessageId, SourceConfig, State, Tx, inbox_handler};
 use lapin::types::AMQPValue;
 use serde_json::json;
@@ -17,8 +21,9 @@ use sqlx::{Postgres, Sqlite};
 
 use super::support::Runs;
 
+const SINGLE_ACTIVE: &str = "`x-single-active-consumer`";
 const IDS: [&str; 3] = ["m-1", "m-2", "m-3"];
-const WARNING: &str = "may not redeliver in order";
+const WARNING: &str = "may not redeliver messages in order";
 
 #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
 async fn charge(
@@ -30,17 +35,77 @@ async fn charge(
     Ok(())
 }
 
-async fn warns(source: impl Source, setting: &str) {
+#[inbox_handler(consumer = "billing", order_by = "payload:/account")]
+async fn charge_inline(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+/// Has an ordering key only if its source provides one.
+#[inbox_handler(consumer = "billing")]
+async fn charge_by_source(
+    order: OrderPlaced,
+    tx: &mut Tx<Sqlite>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    charge(order, tx, id).await
+}
+
+/// Returns the problems that `build()` reports, and its log.
+async fn build(source: SourceConfig, handler: impl Handler<Db = Sqlite>) -> (Vec<String>, String) {
     let (log, _guard) = EventLog::of_thread();
     let sandbox = Sqlite::fresh(5).await;
-    let builder = sandbox.builder().source("orders", source);
-    builder.register(charge::handler()).build().await.unwrap();
-    let log = log.text();
-    assert!(
-        log.lines()
-            .any(|line| line.contains(WARNING) && line.contains(setting)),
-        "{log}"
-    );
+    let source = source.redelivery_window(Duration::from_hours(1));
+    let builder = sandbox.builder().source("orders", source).register(handler);
+    let error = Box::pin(builder.build()).await.err();
+    let problems = error.map(|error| error.problems().to_vec());
+    (problems.unwrap_or_default(), log.text())
+}
+
+async fn accepts(source: SourceConfig, handler: impl Handler<Db = Sqlite>) {
+    let (problems, log) = build(source, handler).await;
+    assert_eq!(problems, [""; 0]);
+    assert!(!log.contains(WARNING), "{log}");
+}
+
+/// Asserts that `build()` refuses this handler and names the `setting`, unless the source is unordered.
+async fn refuses_handler<H: Handler<Db = Sqlite>>(
+    source: &(impl Source + Clone),
+    handler: fn() -> H,
+    setting: &str,
+) {
+    let source = || SourceConfig::new(source.clone());
+    let (problems, _) = build(source(), handler()).await;
+    assert_eq!(problems.len(), 1, "{problems:?}");
+    for part in [
+        "does not redeliver messages in order",
+        setting,
+        "`SourceConfig::unordered()`",
+    ] {
+        assert!(problems[0].contains(part), "{part}: {problems:?}");
+    }
+    accepts(source().unordered(), handler()).await;
+}
+
+/// Asserts that `build()` refuses `order_by` in both modes, and accepts a handler without a key.
+async fn refuses(source: impl Source + Clone, setting: &str) {
+    refuses_handler(&source, charge::handler, setting).await;
+    refuses_handler(&source, charge_inline::handler, setting).await;
+    accepts(SourceConfig::new(source), charge_by_source::handler()).await;
+}
+
+async fn only_warns(source: impl Source + Clone, setting: &str) {
+    let source = || SourceConfig::new(source.clone());
+    for (problems, log) in [
+        build(source(), charge::handler()).await,
+        build(source(), charge_inline::handler()).await,
+    ] {
+        assert_eq!(problems, [""; 0]);
+        assert!(log.contains(WARNING) && log.contains(setting), "{log}");
+    }
 }
 
 /// The source must hold the messages `IDS`. The first of them is lost with its connection.
@@ -64,24 +129,30 @@ async fn keeps_the_order(source: impl Source) {
 #[tokio::test]
 async fn jetstream_needs_a_single_unacked_message() {
     let stream = nats::TestStream::new(json!({})).await;
-    warns(
-        stream.source(),
-        "`max_ack_pending` to 1, and call `SourceConfig::prefetch(1)`",
-    )
-    .await;
+    let setting = "`max_ack_pending` to 1, call `SourceConfig::prefetch(1)`";
+    refuses(stream.source(), setting).await;
+    let by_subject = stream.source().ordered_by_subject();
+    refuses_handler(&by_subject, charge_by_source::handler, setting).await;
 
     let settings = json!({ "max_ack_pending": 1, "ack_wait": 2_000_000_000 });
     let stream = nats::TestStream::new(settings).await;
     for id in IDS {
         stream.publish(order(id)).await;
     }
+    let by_subject = SourceConfig::new(stream.source().ordered_by_subject());
+    accepts(by_subject.prefetch(1), charge_by_source::handler()).await;
     keeps_the_order(stream.source()).await;
 }
 
 #[tokio::test]
 async fn rabbitmq_needs_a_single_active_consumer() {
     let queue = rabbitmq::TestQueue::new(QueueKind::Classic).await;
-    warns(queue.source(), "`x-single-active-consumer`").await;
+    refuses(queue.source(), SINGLE_ACTIVE).await;
+    let by_routing_key = queue.source().ordered_by_routing_key();
+    refuses_handler(&by_routing_key, charge_by_source::handler, SINGLE_ACTIVE).await;
+    let missing = RabbitMq::new(environment("AMQP_URL")).queue(unique("missing"));
+    let declaration = rabbitmq::TestQueue::declaration(QueueKind::Classic);
+    refuses(missing.declare(declaration), SINGLE_ACTIVE).await;
 
     let single = [("x-single-active-consumer", AMQPValue::Boolean(true))];
     let queue =
@@ -89,13 +160,15 @@ async fn rabbitmq_needs_a_single_active_consumer() {
     for id in IDS {
         queue.publish(order(id)).await;
     }
+    let by_routing_key = SourceConfig::new(queue.source().ordered_by_routing_key());
+    accepts(by_routing_key, charge_by_source::handler()).await;
     keeps_the_order(queue.source()).await;
 }
 
 #[tokio::test]
 async fn redis_needs_a_consumer_name() {
     let stream = redis::TestStream::new().await;
-    warns(
+    refuses(
         Redis::new(&stream.url).stream(&stream.key, redis::GROUP),
         "`consumer_name`",
     )
@@ -103,6 +176,30 @@ async fn redis_needs_a_consumer_name() {
 
     stream.publish(&IDS).await;
     keeps_the_order(stream.source()).await;
+}
+
+#[tokio::test]
+async fn sqs_needs_a_fifo_queue() {
+    refuses(sqs::TestQueue::new(&[]).await.source(), "FIFO queue").await;
+
+    let fifo = sqs::TestQueue::new(&[("FifoQueue", "true")]).await;
+    accepts(SourceConfig::new(fifo.source()), charge_inline::handler()).await;
+}
+
+#[tokio::test]
+async fn a_webhook_must_be_unordered() {
+    let scheme = HmacHeader::new("x-signature", "known to both ends, and to nobody else");
+    refuses(Webhook::new("/orders", scheme), "source `orders`").await;
+}
+
+#[tokio::test]
+async fn settings_that_cannot_be_read_are_not_refused() {
+    let queue = rabbitmq::TestQueue::new(QueueKind::Classic).await;
+    only_warns(queue.restricted_source("").await, SINGLE_ACTIVE).await;
+    let missing = RabbitMq::new(environment("AMQP_URL")).queue(unique("missing"));
+    only_warns(missing, SINGLE_ACTIVE).await;
+    let missing = Nats::new(environment("NATS_URL")).consumer(unique("S"), nats::CONSUMER);
+    only_warns(missing, "`max_ack_pending`").await;
 }
 
 #[inbox_handler(
@@ -166,7 +263,7 @@ async fn keys_run_concurrently_and_in_order_behind_a_quorum_queue_with_a_prefetc
     let queue =
         rabbitmq::TestQueue::on(&environment("AMQP_URL"), QueueKind::Quorum, &arguments).await;
     let source = queue.source().delivery_limit(u32::MAX);
-    warns(source.clone(), "`SourceConfig::prefetch(1)`").await;
+    refuses(source.clone(), "`SourceConfig::prefetch(1)`").await;
     runs_keys_concurrently(source, async |it| queue.publish(it).await).await;
 }
 
