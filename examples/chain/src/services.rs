@@ -33,7 +33,7 @@ pub(crate) async fn place(shop: &SqlitePool, order: &Order) -> sqlx::Result<()> 
     tx.commit().await
 }
 
-/// Billing calls the card service, books the charge and publishes it. Stored mode preserves order after failures.
+/// Billing calls the card service, books the charge and publishes it.
 #[inbox_handler(consumer = "billing", mode = "stored", order_by = "payload:/account")]
 pub(crate) async fn charge(
     order: Order,

@@ -10,6 +10,7 @@ use inbox_guarantees::{
     on_each_database_tiered,
 };
 use inbox_runtime::adapter::Capabilities;
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::extract::IdempotencyKey;
 use inbox_runtime::{
     Envelope, HandlerError, InboxBuilder, SourceConfig, State, Steps, Tx, inbox_handler,
@@ -72,7 +73,7 @@ enum Failure {
     RejectedInTheCall,
     RejectedAfterTheCall,
     Parked,
-    /// Short enough that a broker can delay it.
+    /// Short enough to wait in memory, if a test raises `max_delay_in_memory`.
     Delayed,
 }
 
@@ -177,7 +178,6 @@ on_each_database_tiered!(
         }
 
         fn source(&self, place: &str) -> SourceConfig {
-            // The source cannot delay messages, so they are parked.
             let queue = self.sandbox.broker.queue("orders").with_capabilities(Capabilities::new());
             SourceConfig::new(queue).id(place)
         }
@@ -376,7 +376,7 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn retries_that_wait_in_nats_end_under_their_old_ids() {
+    async fn retries_that_a_stop_returns_to_nats_end_under_their_old_ids() {
         let (gym, stream) = (Gym::new(false).await, TestStream::new(serde_json::json!({})).await);
         let source = |place| SourceConfig::new(stream.source()).id(place);
         let count = async |field: &str| stream.consumer().await[field].as_u64().unwrap();
@@ -392,14 +392,18 @@ on_each_database_tiered!(
             gym.events.lock().unwrap().insert(event.to_owned());
             stream.publish(booking(event, member, 1)).await;
         };
-        let running = gym.inbox(source(WRONG)).start().await;
+        // The stop below returns a message that waits in memory to NATS.
+        let in_memory = RetryPolicy::default().max_delay_in_memory(Duration::from_mins(1));
+        let running = gym.inbox(source(WRONG)).retry(in_memory).start().await;
         for event in ["e-1", "e-2"] {
             publish(event, "m-1").await;
             stream.until_all_acked().await;
         }
         gym.world.lock().unwrap().failure = Some(Failure::Delayed);
         publish("e-3", "m-2").await;
-        eventually("its call", || async { gym.world.lock().unwrap().keys.contains_key("e-3") }).await;
+        // A failure during the shutdown would be parked.
+        eventually("its failure", || async { running.monitor().total().failures > 0 }).await;
+        assert!(gym.world.lock().unwrap().keys.contains_key("e-3"));
         running.stop().await;
         gym.world.lock().unwrap().failure = None;
 

@@ -195,7 +195,7 @@ async fn an_unextended_message_is_redelivered_and_processed_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_messages_are_redelivered_after_their_delays_while_others_continue() {
+async fn failed_messages_are_retried_after_their_delays_while_others_continue() {
     let sandbox = Postgres::fresh(5).await;
     let stream = TestStream::new(ack_wait(SECOND)).await;
     let runs = Runs::new();
@@ -211,7 +211,8 @@ async fn failed_messages_are_redelivered_after_their_delays_while_others_continu
         .prefetch(4)
         .retry(RetryPolicy::default().first_delay(first));
     let running = inbox.start().await;
-    eventually("all is acked", || async { record.acks().len() == 21 }).await;
+    sandbox.until_count(21, "ledger").await;
+    stream.until_all_acked().await;
     running.stop().await;
     let entries = runs.entries("fails-thrice-1");
     assert_runs(entries.len(), 4, "three failures and the success");
@@ -221,12 +222,12 @@ async fn failed_messages_are_redelivered_after_their_delays_while_others_continu
         assert!(waited >= first, "wait {n} was {waited:?}, not {first:?}");
     }
     assert_eq!(
-        record.acks().last().unwrap().0,
+        sandbox.ledger().await.last().unwrap(),
         "fails-thrice-1",
         "the others continue"
     );
-    assert_eq!(record.nacks(), 3);
-    assert_eq!(record.deliveries("fails-thrice-1"), 4);
+    assert_eq!(record.nacks(), 0, "no retry waits at the server");
+    assert_eq!(record.deliveries("fails-thrice-1"), 1);
     sandbox.assert_stored_once("fails-thrice-1").await;
     assert_eq!(sandbox.ledger_total().await, 21);
     assert_eq!(
@@ -272,6 +273,50 @@ async fn rate_limited_messages_take_no_place_at_the_server() {
     sandbox.assert_stored_once("m-1").await;
     assert_eq!(sandbox.count("inbox_messages").await, PLACES as i64);
     assert_eq!(record.nacks(), 0);
+}
+
+#[inbox_handler(consumer = "billing", on = "OrderPlaced")]
+async fn charge_unless_failing(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    if id.as_str().starts_with("failing") {
+        return Err("the partner is down".into());
+    }
+    bill!(Postgres, order, id, tx);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_messages_do_not_fill_max_ack_pending_and_stall_the_others() {
+    const PLACES: usize = 8;
+    const FAILING: usize = 5 * PLACES;
+    let sandbox = Postgres::fresh(5).await;
+    let stream = TestStream::new(json!({ "max_ack_pending": PLACES })).await;
+    let healthy = Vec::from_iter((0..PLACES).map(|n| format!("m-{n}")));
+    for id in (0..FAILING)
+        .map(|n| format!("failing-{n}"))
+        .chain(healthy.clone())
+    {
+        stream.publish(order(&id)).await;
+    }
+    let builder = sandbox.builder().serve(charge_unless_failing::handler());
+    let (inbox, record) = recorded(builder, &Runs::new(), stream.source());
+    // Each delay is short enough to be spent in memory, so only the lack of room parks a message.
+    let delay = Duration::from_millis(500);
+    let retry = RetryPolicy::default().first_delay(delay).max_delay(delay);
+    let running = inbox.retry(retry).prefetch(PLACES).start().await;
+    sandbox.until_count(PLACES as i64, "ledger").await;
+    assert_eq!((record.nacks(), record.redelivered()), (0, 0));
+    let parked = sandbox.count("inbox_messages").await;
+    assert!(
+        parked >= (FAILING - PLACES / 2) as i64,
+        "{parked} are parked"
+    );
+    running.stop().await;
+    sandbox.assert_stored_exactly(healthy).await;
+    assert_eq!(sandbox.dead_letters().await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,7 +28,7 @@ use tokio::sync::Barrier;
 
 use super::support::{Runs, recorded};
 
-/// Longer than any delay here, so that nothing is parked.
+/// Longer than any delay here, so that nothing is parked while the prefetch has room.
 const NEVER_PARKED: Duration = Duration::from_secs(5 * 60);
 
 on_each_database_tiered!(
@@ -84,7 +84,8 @@ on_each_database_tiered!(
             }
             let (inbox, record) = inbox(&sandbox, &runs, queue.source());
             let first = Duration::from_millis(300);
-            let inbox = inbox.concurrency(1).prefetch(4).retry(
+            // If more than half of the prefetch were in use, the message would be parked.
+            let inbox = inbox.concurrency(1).prefetch(64).retry(
                 RetryPolicy::default()
                     .max_delay_in_memory(NEVER_PARKED)
                     .first_delay(first),
@@ -335,8 +336,10 @@ async fn messages_delayed_for_a_retry_do_not_block_the_next_connection() {
     let sandbox = Postgres::fresh(5).await;
     let queue = TestQueue::new(QueueKind::Classic).await;
     let runs = Runs::new();
-    for n in 0..4 {
-        queue.publish(order(&format!("later-{n}"))).await;
+    // Only half of the prefetch can wait in memory.
+    let later = ["later-0", "later-1"];
+    for id in later {
+        queue.publish(order(id)).await;
     }
     let (inbox, record) = postgres::inbox(&sandbox, &runs, queue.named_source());
     let running = inbox
@@ -347,16 +350,25 @@ async fn messages_delayed_for_a_retry_do_not_block_the_next_connection() {
         .await;
     eventually("all have failed", || async {
         let failed = "SELECT count(*) FROM inbox_attempts WHERE attempts = 1";
-        sandbox.number(failed).await == 4
+        sandbox.number(failed).await == 2
     })
     .await;
-    queue.publish(order("m-4")).await;
-    assert_eq!(record.acks().len(), 0, "the prefetch is full");
+    assert_eq!(record.acks().len(), 0, "they wait in memory");
 
     // Revokes the deliveries two minutes before their retries are due.
     close_connections(&queue.name).await;
-    eventually("all five are acked", || async { record.acks().len() == 5 }).await;
-    for id in ["later-0", "later-1", "later-2", "later-3", "m-4"] {
+    eventually("both are acked", || async { record.acks().len() == 2 }).await;
+    let slow = ["slow-2", "slow-3", "slow-4", "slow-5"];
+    for id in slow {
+        queue.publish(order(id)).await;
+    }
+    eventually("the whole prefetch is available", || async {
+        record.deliveries("slow-5") == 1
+    })
+    .await;
+    runs.pass(slow.len());
+    eventually("all six are acked", || async { record.acks().len() == 6 }).await;
+    for id in later.into_iter().chain(slow) {
         sandbox.assert_stored_once(id).await;
     }
     running.stop().await;
