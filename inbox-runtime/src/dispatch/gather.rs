@@ -47,8 +47,7 @@ pub(super) fn gather<Db: InboxDatabase>(
     worker: usize,
     mut job: Taken<Job<Db>>,
 ) -> Option<Work<Db>> {
-    if job.is_revoked() {
-        order::revoke(&job);
+    if order::is_withdrawn(&job) {
         return None;
     }
     if !job.check_due() {

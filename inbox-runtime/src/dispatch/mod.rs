@@ -9,7 +9,8 @@
 //! A delivery that runs no handler skips the queue. The intake acks it if its type is ignored, and otherwise sends it
 //! to `stored/store.rs`.
 //!
-//! `wait.rs` decides where a retry waits, and `order.rs` keeps later messages from overtaking it. `breaker/` adds the circuit breaker.
+//! `wait.rs` decides where a retry waits, and `order.rs` keeps later messages from overtaking it. `breaker/` adds
+//! the circuit breaker.
 
 mod backlog;
 mod breaker;
@@ -31,6 +32,7 @@ pub(crate) use breaker::Breakers;
 pub(crate) use dispatcher::{Dispatcher, Identity};
 pub(crate) use intake::Intake;
 pub(crate) use job::{Job, Status};
+pub(crate) use order::is_withdrawn;
 pub(crate) use prefetch::Prefetch;
 pub(crate) use queue::{Queue, Taken};
 pub(crate) use receipt::Receipt;

@@ -29,12 +29,15 @@ pub(super) fn leave<Db: InboxDatabase>(mut job: Taken<Job<Db>>, wait: Wait) -> J
     job.release()
 }
 
-/// Keeps later deliveries from overtaking one that its broker has taken back, for example at its ack deadline.
-pub(super) fn revoke<Db: InboxDatabase>(job: &Job<Db>) {
+/// Returns `true` if the job's broker has taken it back, for example at its ack deadline. Later deliveries then do not
+/// overtake it.
+pub(crate) fn is_withdrawn<Db: InboxDatabase>(job: &Job<Db>) -> bool {
+    let is_revoked = job.is_revoked();
     // A log takes back all later records of the partition too.
-    if job.kept_key().is_some() && !job.route.capabilities.acks_in_order {
+    if is_revoked && job.kept_key().is_some() && !job.route.capabilities.acks_in_order {
         job.route.closed.cancel();
     }
+    is_revoked
 }
 
 /// Sends the first job of a key to the task that stores messages. If it goes behind other rows, it takes its followers

@@ -10,7 +10,7 @@ use inbox_core::MessageId;
 
 use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::db::{ClaimKey, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
-use crate::dispatch::{Job, Status};
+use crate::dispatch::{Job, Status, is_withdrawn};
 use crate::process::Invalid;
 use crate::routing::{Subscriber, Target};
 
@@ -109,7 +109,7 @@ impl<Db: InboxDatabase> Arrivals<Db> {
 
     /// Removes and returns the next due messages, with distinct ids.
     pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
-        self.0.retain(|arrival| !arrival.job.is_revoked());
+        self.0.retain(|arrival| !is_withdrawn(&arrival.job));
         let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
         let (mut limit, mut bytes) = (None, 0);
         let joins = |Arrival { job, placement }: &mut Arrival<Db>| {
