@@ -294,11 +294,11 @@ pub(crate) async fn run(options: &Options, brokers: &[Broker]) -> ExitCode {
     code
 }
 
-/// Deploys one service. Returns its longest wait, and whether it passed.
+/// Deploys one service. Returns the wait that counts toward the goal, and whether the service passed.
 async fn deploy<Db: Failing>(service: Service, log: &str, rng: &mut Rng) -> (Duration, bool) {
     let mut run = Run::<Db>::new(service, log).await;
     run.deploy(rng).await;
-    (run.longest_wait, run.judge().await)
+    (run.wait_for_goal(), run.judge().await)
 }
 
 /// The deploys of one service.
@@ -375,7 +375,7 @@ impl<Db: Failing> Run<Db> {
         futures_util::future::join_all(replicas.into_iter().map(Consumer::stop)).await;
     }
 
-    /// Publishes a backlog, which nobody can store or charge while the one connection of the returned pool has its lock.
+    /// Publishes a backlog, which nobody can store or charge until the returned pool's only connection unlocks.
     async fn pile_up(&mut self) -> Pool<Db> {
         let lock = self.sandbox.another_pool(1).await;
         Db::run(&lock, Db::LOCK).await;
@@ -403,6 +403,14 @@ impl<Db: Failing> Run<Db> {
         began.elapsed()
     }
 
+    /// Leaves out the failing handler, whose wait includes its retry delays.
+    fn wait_for_goal(&self) -> Duration {
+        match self.service.mode {
+            Mode::Inline | Mode::Stored => self.longest_wait,
+            Mode::Failing => Duration::ZERO,
+        }
+    }
+
     /// Prints the service's row. Returns `true` if each order was charged once, and in order where that is promised.
     async fn judge(self) -> bool {
         let is_failing = self.service.mode == Mode::Failing;
@@ -423,7 +431,7 @@ impl<Db: Failing> Run<Db> {
             self.longest_wait
         );
         keep_log_if(
-            !verdict.is_good() || self.longest_wait > GOAL,
+            !verdict.is_good() || self.wait_for_goal() > GOAL,
             &self.config.log_file,
         );
         verdict.is_good()
