@@ -28,12 +28,22 @@ pub(crate) async fn run<Db: Ledger, T>(
     pool: &Pool<Db>,
     measuring: impl Future<Output = Result<T>>,
 ) -> Result<T> {
+    run_with_retries(inbox, pool, false, measuring).await
+}
+
+/// Like [`run`], but if it `allows_retries`, only a dead letter counts as a failure.
+pub(crate) async fn run_with_retries<Db: Ledger, T>(
+    inbox: Inbox<Db>,
+    pool: &Pool<Db>,
+    allows_retries: bool,
+    measuring: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let monitor = inbox.monitor();
     let mut result = Err("the inbox stopped early".to_owned());
     let watching = async {
         let ended = tokio::select! {
             measured = measuring => measured,
-            () = first_failure(&monitor) => Err("a message failed".into()),
+            () = first_failure(&monitor, allows_retries) => Err("a message failed".into()),
         };
         result = ended
             .map_err(|error| format!("{error}; {:?}; {:?}", monitor.total(), monitor.health()));
@@ -48,8 +58,8 @@ pub(crate) async fn run<Db: Ledger, T>(
     Ok(result?)
 }
 
-async fn first_failure(monitor: &Monitor) {
-    while monitor.total().failures + monitor.total().dead_letters == 0 {
+async fn first_failure(monitor: &Monitor, allows_retries: bool) {
+    while monitor.total().dead_letters == 0 && (allows_retries || monitor.total().failures == 0) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

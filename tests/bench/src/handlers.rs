@@ -26,7 +26,10 @@ or one on SQLite. Unless a row says otherwise, each message has its own transact
 
 The loop takes a connection from sqlx's pool for each message, as most code does. That costs two round trips, because
 the pool pings the connection on the way out and on the way back. Only in the row `kept-connection` does each of the
-loop's workers keep its connection, as the inbox's workers do.";
+loop's workers keep its connection, as the inbox's workers do.
+
+In `ordered-failing`, the first message of each failing key is parked before the first turn, and fails at every retry.
+A turn includes parking the later messages of those keys, but only the other keys' messages count toward its figures.";
 
 pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
     let mut rows = on_postgres(database, options);
@@ -62,6 +65,11 @@ fn on_postgres<'a>(database: &'a Database, options: &'a Options) -> Vec<Row<'a>>
             "ordered",
             "Inline, 1,000 ordering keys",
             Variant::of(postgres::ordered::handler),
+        ),
+        row(
+            "ordered-failing",
+            "Inline, 1,000 ordering keys, of which 10 keep failing",
+            Variant::of(postgres::ordered_failing::handler).with_failing_keys(),
         ),
         row(
             "tenants",

@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Connection, Database, Executor as _, Pool, Row as _, T
 
 use crate::Result;
 use crate::stopwatch::{Pid, Stopwatch, Taken};
-use crate::workload::{ACCOUNTS, CONSUMER, OrderPlaced, WORKERS, Work, read};
+use crate::workload::{ACCOUNTS, CONSUMER, FAILING_ONE_IN, OrderPlaced, WORKERS, Work, read};
 
 /// The size of the hand-written loop's pool.
 pub(crate) const LOOP_POOL: u32 = WORKERS as u32 + 1;
@@ -225,10 +225,33 @@ pub(crate) async fn check<Db: Ledger>(
         ("SELECT count(*) FROM inbox_processed_messages", claims),
         ("SELECT count(*) FROM inbox_dead_letters", 0),
     ] {
-        let found = Db::first_value(pool, sql).await?.unwrap_or_default();
-        if found != expected.to_string() {
-            return Err(format!("`{sql}` returned {found}, not {expected}").into());
-        }
+        check_count(pool, sql, expected).await?;
+    }
+    Ok(())
+}
+
+/// Checks that no message of a failing account took effect, and that all of them wait behind one head per account.
+pub(crate) async fn check_failing<Db: Ledger>(pool: &Pool<Db>, messages: usize) -> Result<()> {
+    const EFFECTS: &str = "SELECT count(*) FROM ledger WHERE account % 100 = 0";
+    const HEADS: &str =
+        "SELECT count(*) FROM inbox_messages WHERE status IN ('pending', 'processing')";
+    const WAITING: &str = "SELECT count(*) FROM inbox_messages WHERE status = 'waiting'";
+    const { assert!(FAILING_ONE_IN == 100, "`EFFECTS` repeats this number") };
+    let heads = (ACCOUNTS / FAILING_ONE_IN) as usize;
+    for (sql, expected) in [(EFFECTS, 0), (HEADS, heads), (WAITING, messages - heads)] {
+        check_count(pool, sql, expected).await?;
+    }
+    Ok(())
+}
+
+async fn check_count<Db: Ledger>(
+    pool: &Pool<Db>,
+    sql: &'static str,
+    expected: usize,
+) -> Result<()> {
+    let found = Db::first_value(pool, sql).await?.unwrap_or_default();
+    if found != expected.to_string() {
+        return Err(format!("`{sql}` returned {found}, not {expected}").into());
     }
     Ok(())
 }

@@ -14,6 +14,9 @@ pub(crate) const CONSUMER: &str = "bench";
 
 pub(crate) const ACCOUNTS: i64 = 1_000;
 
+/// In the row `ordered-failing`, the messages of one in this many accounts fail.
+pub(crate) const FAILING_ONE_IN: i64 = 100;
+
 pub(crate) const WORKERS: usize = 4;
 
 /// The length of the note in a typical event.
@@ -30,6 +33,15 @@ pub(crate) struct OrderPlaced {
     pub(crate) note: String,
 }
 
+pub(crate) const fn is_failing(account: i64) -> bool {
+    account % FAILING_ONE_IN == 0
+}
+
+/// Returns an endless sequence of random accounts.
+pub(crate) fn random_accounts() -> impl Iterator<Item = i64> {
+    std::iter::repeat_with(|| fastrand::i64(0..ACCOUNTS))
+}
+
 /// Messages in memory, and a cursor over them.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
@@ -44,12 +56,23 @@ impl Work {
     }
 
     pub(crate) fn new(count: usize, note_bytes: usize, headers: Headers) -> Result<Arc<Self>> {
+        Self::for_accounts(random_accounts().take(count), note_bytes, headers)
+    }
+
+    /// Creates one order for each of `accounts`.
+    pub(crate) fn for_accounts(
+        accounts: impl IntoIterator<Item = i64>,
+        note_bytes: usize,
+        headers: Headers,
+    ) -> Result<Arc<Self>> {
         let mut random = fastrand::Rng::new();
         let note = note(note_bytes, &mut random);
-        let messages = (0..count)
-            .map(|position| {
+        let messages = accounts
+            .into_iter()
+            .enumerate()
+            .map(|(position, account)| {
                 let order = OrderPlaced {
-                    account: random.i64(0..ACCOUNTS),
+                    account,
                     amount: random.i64(1..1_000),
                     note: note.clone(),
                 };

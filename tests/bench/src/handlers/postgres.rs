@@ -6,7 +6,7 @@ use inbox_runtime::{Batch, HandlerError, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
 use crate::ledger::postgres::charge;
-use crate::workload::OrderPlaced;
+use crate::workload::{OrderPlaced, is_failing};
 
 #[inbox_handler(consumer = "bench", order_by = "payload:/account")]
 pub(super) async fn ordered(
@@ -15,6 +15,21 @@ pub(super) async fn ordered(
     id: MessageId,
 ) -> sqlx::Result<()> {
     charge(order, tx, id).await
+}
+
+/// Fails after its writes, so that a missing rollback would show in the ledger.
+#[inbox_handler(consumer = "bench", order_by = "payload:/account")]
+pub(super) async fn ordered_failing(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    let account = order.account;
+    charge(order, tx, id).await?;
+    if is_failing(account) {
+        return Err("the account is unavailable".into());
+    }
+    Ok(())
 }
 
 #[inbox_handler(consumer = "bench", created_at = "header:created-at")]

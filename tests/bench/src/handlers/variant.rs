@@ -24,7 +24,7 @@ use crate::options::Options;
 use crate::preloaded::Preloaded;
 use crate::results::{Comparison, Side, on_each_path};
 use crate::stopwatch::{Pid, Stopwatch, Taken};
-use crate::workload::{Headers, NOTE_BYTES, Work, read};
+use crate::workload::{ACCOUNTS, Headers, NOTE_BYTES, Work, is_failing, random_accounts, read};
 
 /// Limits the payloads of one turn, which are all in memory.
 const MAX_TURN_BYTES: usize = 500_000_000;
@@ -50,6 +50,7 @@ pub(crate) struct Variant<Db: Ledger> {
     checkout: Checkout,
     is_partitioned: bool,
     has_relay: bool,
+    has_failing_keys: bool,
 }
 
 impl<Db: Ledger> Variant<Db> {
@@ -64,6 +65,7 @@ impl<Db: Ledger> Variant<Db> {
             checkout: Checkout::PerMessage,
             is_partitioned: false,
             has_relay: false,
+            has_failing_keys: false,
         }
     }
 
@@ -99,6 +101,12 @@ impl<Db: Ledger> Variant<Db> {
 
     pub(crate) fn relayed(mut self) -> Self {
         self.has_relay = true;
+        self
+    }
+
+    /// Declares that the handler fails for every account that [`is_failing`]. Those messages do not count.
+    pub(crate) fn with_failing_keys(mut self) -> Self {
+        self.has_failing_keys = true;
         self
     }
 
@@ -174,8 +182,17 @@ impl<Db: Ledger> Variant<Db> {
             processor: inbox.processor(),
             by_hand: 0,
             by_inbox: 0,
+            failing: 0,
         };
-        let measured = framework::run(inbox, &loop_pool, Box::pin(measure(&mut sides))).await?;
+        let measuring = Box::pin(async {
+            if self.has_failing_keys {
+                sides.park_failing_keys().await?;
+            }
+            measure(&mut sides).await
+        });
+        let measured =
+            framework::run_with_retries(inbox, &loop_pool, self.has_failing_keys, measuring)
+                .await?;
 
         let claims = if self.is_partitioned {
             sides.by_hand
@@ -183,6 +200,9 @@ impl<Db: Ledger> Variant<Db> {
             sides.by_hand + sides.by_inbox * self.consumers
         };
         ledger::check(&loop_pool, sides.by_hand + sides.by_inbox, claims).await?;
+        if self.has_failing_keys {
+            ledger::check_failing(&loop_pool, sides.failing).await?;
+        }
         Ok(measured)
     }
 
@@ -209,6 +229,8 @@ pub(crate) struct Sides<'a, Db: Ledger> {
     processor: Processor<Db>,
     by_hand: usize,
     by_inbox: usize,
+    /// The inbox's messages that must not succeed. `by_inbox` excludes them.
+    failing: usize,
 }
 
 impl<Db: Ledger> Sides<'_, Db> {
@@ -239,12 +261,34 @@ impl<Db: Ledger> Sides<'_, Db> {
         Ok(framework::instant_when(self.finish_condition()).await? - started)
     }
 
+    /// Creates this many messages that succeed. The inbox also gets those of the failing keys, in between.
     fn work_for(&mut self, side: Side, messages: usize) -> Result<Arc<Work>> {
         match side {
             Side::ByHand => self.by_hand += messages,
             Side::Contender => self.by_inbox += messages,
         }
-        Work::new(messages, self.variant.note_bytes, self.variant.headers)
+        let (mut accounts, mut healthy) = (Vec::new(), 0);
+        for account in random_accounts() {
+            if healthy == messages {
+                break;
+            } else if !(self.variant.has_failing_keys && is_failing(account)) {
+                healthy += 1;
+                accounts.push(account);
+            } else if side == Side::Contender {
+                self.failing += 1;
+                accounts.push(account);
+            }
+        }
+        Work::for_accounts(accounts, self.variant.note_bytes, self.variant.headers)
+    }
+
+    /// Delivers the first message of each failing key. Its first retries may wait in memory, which would add seconds to
+    /// a turn, because a turn waits for every ack.
+    async fn park_failing_keys(&mut self) -> Result<()> {
+        let accounts = (0..ACCOUNTS).filter(|&account| is_failing(account));
+        let work = Work::for_accounts(accounts, self.variant.note_bytes, self.variant.headers)?;
+        self.failing += work.count();
+        self.deliver(work).await
     }
 
     /// Gives the messages to the inbox, and waits for their acks.
