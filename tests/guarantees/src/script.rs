@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use inbox_runtime::__internal::Handler;
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::memory::{Effect, MemoryBroker};
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::Monitor;
 use inbox_runtime::{HandlerError, Inbox, InboxBuilder, InboxDatabase, MessageId, Tx};
 use sqlx::{AssertSqlSafe, Executor as _, Pool, Row as _, Sqlite};
@@ -17,6 +18,7 @@ use crate::dispatch::Serve as _;
 use crate::orders::order;
 use crate::running::{BuilderExt as _, Running};
 use crate::waiting::{all_acked, eventually};
+use crate::{Sandbox, TestDatabase};
 
 /// An action that a handler takes after billing its message.
 #[derive(Debug, Clone)]
@@ -236,6 +238,9 @@ pub struct Stage {
 
 impl Stage {
     /// Builds and starts the inbox.
+    ///
+    /// Retries start after 20 ms. Delays of a few seconds stay in memory, so that jitter does not decide whether a
+    /// message is parked.
     pub async fn start<H: Handler<Db: InboxDatabase>>(
         pool: &Pool<H::Db>,
         script: Script,
@@ -243,12 +248,15 @@ impl Stage {
         configure: impl FnOnce(InboxBuilder<H::Db>) -> InboxBuilder<H::Db>,
     ) -> Self {
         let broker = MemoryBroker::new();
+        let retry = RetryPolicy::default()
+            .first_delay(Duration::from_millis(20))
+            .max_delay_in_memory(Duration::from_secs(8));
         let builder = Inbox::builder(pool.clone())
             .source("orders", broker.queue("orders"))
             .serve(handler)
             .state(script.clone())
             .concurrency(1)
-            .fast_retries();
+            .retry(retry);
         let running = configure(builder).start().await;
         Self {
             broker,
@@ -273,6 +281,23 @@ impl Stage {
     pub async fn redeliver(&self, id: &str) {
         self.broker.publish_redelivered("orders", order(id));
         all_acked(&self.broker).await;
+    }
+
+    /// Waits until all messages are acked, and no parked one is left.
+    pub async fn until_finished<Db: TestDatabase>(&self, sandbox: &Sandbox<Db>) {
+        all_acked(&self.broker).await;
+        let unfinished = "inbox_messages WHERE status NOT IN ('done', 'dead')";
+        sandbox.until_count(0, unfinished).await;
+    }
+
+    /// Waits until at least `count` tries have failed, whether or not they cost an attempt.
+    pub async fn until_failed_tries(&self, count: u64) {
+        eventually(&format!("{count} failed tries"), || async {
+            let total = self.monitor.total();
+            let faults = total.conflicts + total.infrastructure + total.unknown_commits;
+            total.failures + total.in_progress_elsewhere + faults >= count
+        })
+        .await;
     }
 
     /// Returns how often a message was acked.

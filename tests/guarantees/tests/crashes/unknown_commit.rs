@@ -1,6 +1,6 @@
 //! An in-doubt commit is neither a success nor a failure: it causes no ack and costs no attempt.
 //!
-//! If the claim exists on the primary, the commit succeeded. A missing claim proves nothing, so the redelivery's claim
+//! If the claim exists on the primary, the commit succeeded. A missing claim proves nothing, so the retry's claim
 //! decides. SQLite runs in the process, so its responses cannot be lost.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::memory::{Effect, MemoryBroker};
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::monitor::{AlertKind, Monitor};
-use inbox_runtime::testing::TimeLimit;
+use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 use sqlx::pool::PoolOptions;
 use sqlx::{MySql, PgPool, Pool, Postgres};
@@ -42,14 +42,6 @@ async fn through_a_proxy<Db: Proxied>(sandbox: &Sandbox<Db>) -> (FaultProxy, Poo
     (proxy, pool)
 }
 
-/// Waits until `count` deliveries are settled.
-async fn settled(broker: &MemoryBroker, count: u64) {
-    TimeLimit::new(Duration::from_secs(30))
-        .wait_for(broker.until_settled(count))
-        .await
-        .unwrap_or_else(|| panic!("not {count} settles: {:?}", broker.settled()));
-}
-
 fn acks(broker: &MemoryBroker) -> usize {
     let settled = broker.settled();
     settled
@@ -58,26 +50,19 @@ fn acks(broker: &MemoryBroker) -> usize {
         .count()
 }
 
-/// Asserts that every delivery was nacked except the last, which was acked.
-fn assert_acked_once_at_the_end(broker: &MemoryBroker) {
+/// Asserts that a commit was in doubt, and that its delivery was settled only once, with an ack.
+fn assert_acked_once_at_the_end(broker: &MemoryBroker, monitor: &Monitor) {
+    let counts = monitor.total();
+    assert_eq!(counts.unknown_commits, 1, "{counts:?}");
     let settled = broker.settled();
-    assert!(
-        settled.len() >= 2,
-        "the in-doubt commit was not nacked: {settled:?}"
-    );
-    assert!(
-        settled.iter().all(|settled| settled.effect == Effect::Done),
-        "{settled:?}"
-    );
-    assert_eq!(acks(broker), 1, "{settled:?}");
-    assert_eq!(
-        settled.last().map(|last| last.disposition),
-        Some(Disposition::Ack),
-        "{settled:?}"
-    );
+    let verdicts: Vec<_> = settled
+        .iter()
+        .map(|it| (it.disposition, it.effect))
+        .collect();
+    assert_eq!(verdicts, [(Disposition::Ack, Effect::Done)], "{settled:?}");
 }
 
-/// Asserts that the claim was found without a redelivery.
+/// Asserts that the claim was found without a retry.
 fn assert_acked_immediately(broker: &MemoryBroker, monitor: &Monitor) {
     let settled = broker.settled();
     let verdicts: Vec<_> = settled.iter().map(|settled| settled.disposition).collect();
@@ -126,16 +111,23 @@ on_each_server!(
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
         let entered = Entered::default();
-        let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
+        let runs_at_ack = Arc::new(AtomicU32::new(0));
+        let (runs, noted) = (entered.clone(), Arc::clone(&runs_at_ack));
+        let inbox = builder(&sandbox, pool, &entered).on_fail_point(move |point, _| {
+            if point == FailPoint::BeforeAck {
+                noted.store(runs.times(), Ordering::SeqCst);
+            }
+        });
+        let inbox = inbox.build().await.unwrap();
         proxy.at_commits(&[AtCommit::CutBefore]);
         sandbox.publish(order("m-1"));
+        let monitor = inbox.monitor();
         let running = Running::start(inbox);
 
-        settled(&sandbox.broker, 1).await;
-        assert_eq!(proxy.struck(), 1);
-        assert_eq!(acks(&sandbox.broker), 0);
         sandbox.until_acked().await;
-        assert_acked_once_at_the_end(&sandbox.broker);
+        assert_eq!(proxy.struck(), 1);
+        assert_eq!(runs_at_ack.load(Ordering::SeqCst), 2);
+        assert_acked_once_at_the_end(&sandbox.broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 2);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -210,22 +202,25 @@ on_each_server!(
     /// After the partition, a session that will never commit holds the claim. The outcome is unknown until the server
     /// closes that session.
     #[tokio::test(flavor = "multi_thread")]
-    async fn while_a_cut_off_commit_holds_the_claim_its_redelivery_is_neither_acked_nor_counted() {
+    async fn while_a_cut_off_commit_holds_the_claim_its_retry_is_neither_acked_nor_counted() {
         let sandbox = Db::fresh(3).await;
         let (proxy, pool) = through_a_proxy(&sandbox).await;
         let entered = Entered::default();
         let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
         proxy.at_commits(&[AtCommit::FreezeBefore]);
         sandbox.publish(order("m-1"));
+        let monitor = inbox.monitor();
         let running = Running::start(inbox);
-        // One in-doubt commit, and then two deliveries that find the claim locked.
-        settled(&sandbox.broker, 3).await;
+        eventually("two retries find the claim locked", || async {
+            monitor.total().in_progress_elsewhere >= 2
+        })
+        .await;
         assert_eq!(acks(&sandbox.broker), 0);
         assert_eq!(entered.times(), 1);
         assert_eq!(sandbox.claims("m-1").await, 0);
         proxy.cut();
         sandbox.until_acked().await;
-        assert_acked_once_at_the_end(&sandbox.broker);
+        assert_acked_once_at_the_end(&sandbox.broker, &monitor);
         sandbox.assert_stored_once("m-1").await;
         assert_eq!(entered.times(), 2);
         assert_eq!(sandbox.attempts("m-1").await, 0);
@@ -241,10 +236,11 @@ on_each_server!(
             let inbox = builder(&sandbox, pool, &entered).build().await.unwrap();
             proxy.at_commits(&[strike]);
             sandbox.publish(order("rejected-1"));
+            let monitor = inbox.monitor();
             let running = Running::start(inbox);
             sandbox.until_acked().await;
             assert_eq!(proxy.struck(), 1);
-            assert_acked_once_at_the_end(&sandbox.broker);
+            assert_acked_once_at_the_end(&sandbox.broker, &monitor);
             assert_eq!(sandbox.dead_letters().await, ["rejected"], "{strike:?}");
             assert_eq!(sandbox.claims("rejected-1").await, 0, "{strike:?}");
             assert_eq!(sandbox.ledger_total().await, 0, "{strike:?}");
@@ -319,15 +315,18 @@ mod slow {
             Postgres::number(&admin, waiting).await >= 1
         })
         .await;
-        // The in-doubt commit is nacked, and its redelivery waits until commits work again.
-        settled(&sandbox.broker, 1).await;
+        // Its retry waits until commits work again.
+        eventually("the commit is in doubt", || async {
+            monitor.total().unknown_commits >= 1
+        })
+        .await;
         assert!(monitor.health().alerts.has(AlertKind::CommitsStalled));
         assert_eq!(acks(&sandbox.broker), 0, "{:?}", sandbox.broker.settled());
         assert_eq!(entered.times(), 1);
 
         set("ALTER SYSTEM RESET synchronous_standby_names").await;
         sandbox.until_acked().await;
-        assert_acked_once_at_the_end(&sandbox.broker);
+        assert_acked_once_at_the_end(&sandbox.broker, &monitor);
         assert!(!monitor.health().alerts.has(AlertKind::CommitsStalled));
         assert_eq!(entered.times(), 1);
         sandbox.assert_stored_once("m-1").await;

@@ -606,6 +606,8 @@ on_each_database_tiered!(
             .register(fail_before_another::handler())
             .state(Arc::new(Elsewhere(sandbox.another_pool(2).await)))
             .concurrency(1)
+            // On SQLite, the other process may get the lock only after the failure. The retry must not be parked then.
+            .fast_retries()
             .start()
             .await;
         sandbox.deliver(order("m-1")).await;

@@ -183,6 +183,7 @@ async fn a_failed_transform_makes_way_and_its_message_is_retried_or_replayed() {
     let format = |it| {
         vault
             .reading(it)
+            .unordered()
             .transform_timeout(Duration::from_millis(20))
     };
     let ids = ["never", "panics", "later", "hangs", "m-1", "unwanted"];
@@ -223,7 +224,7 @@ async fn an_outage_of_the_transform_opens_the_breaker_until_it_is_over() {
     let (sandbox, vault) = (Sqlite::fresh(6).await, Vault::default());
     let builder = receiving(
         &sandbox,
-        |it| vault.reading(it),
+        |it| vault.reading(it).unordered(),
         &["later-1", "later-2", "later-3"],
     );
     let builder = builder.circuit_breaker(CircuitBreaker::default().failure_threshold(2));
@@ -293,6 +294,7 @@ async fn a_hanging_transform_of_a_parked_message_holds_up_no_other() {
     let format = |it| {
         vault
             .reading(it)
+            .unordered()
             .transform_timeout(Duration::from_millis(20))
     };
     let first = receiving(&sandbox, format, &["hangs", "later"]);

@@ -64,7 +64,7 @@ async fn notify(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn when_the_first_copy_fails_it_is_nacked_and_exactly_one_other_is_processed() {
+async fn when_the_first_copy_fails_exactly_one_other_is_processed() {
     let sandbox = Postgres::fresh(10).await;
     let entered = Entered::default();
     let inbox = sandbox
@@ -78,6 +78,7 @@ async fn when_the_first_copy_fails_it_is_nacked_and_exactly_one_other_is_process
         .await
         .unwrap();
     sandbox.broker.publish_copies("orders", order("m-1"), 8);
+    let monitor = inbox.monitor();
     let running = Running::start(inbox);
     sandbox.until_acked().await;
     running.stop().await;
@@ -89,22 +90,13 @@ async fn when_the_first_copy_fails_it_is_nacked_and_exactly_one_other_is_process
         "the failed one and one other"
     );
     let settled = sandbox.broker.settled();
-    let handed_back: Vec<_> = settled
-        .iter()
-        .filter(|s| s.disposition != Disposition::Ack)
-        .collect();
-    assert_eq!(handed_back.len(), 1, "{settled:?}");
-    assert!(
-        matches!(
-            handed_back[0].disposition,
-            Disposition::Nack { delay: Some(_) }
-        ),
-        "{handed_back:?}"
-    );
+    let verdicts: Vec<_> = settled.iter().map(|s| s.disposition).collect();
+    assert_eq!(verdicts, [Disposition::Ack; 8], "{settled:?}");
+    let counts = monitor.total();
     assert_eq!(
-        settled.len(),
-        9,
-        "eight copies, one of them twice: {settled:?}"
+        (counts.failures, counts.processed, counts.duplicates),
+        (1, 1, 7),
+        "the retry of the failed copy is a duplicate: {counts:?}"
     );
     assert_eq!(
         sandbox.attempts("m-1").await,

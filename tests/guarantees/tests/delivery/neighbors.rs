@@ -121,18 +121,11 @@ impl<Db: TestDatabase> StalledInbox<Db> {
 }
 
 inbox_guarantees::on_each_server_tiered!(
-    /// Returns a transaction that holds the claims of these messages.
-    async fn in_work_elsewhere(sandbox: &Sandbox<Db>, ids: &str) -> sqlx::Transaction<'static, Db> {
+    /// Returns a transaction that holds the claim of `m-1`.
+    async fn in_work_elsewhere(sandbox: &Sandbox<Db>) -> sqlx::Transaction<'static, Db> {
         let mut elsewhere = sandbox.pool.begin().await.unwrap();
-        for id in ids.split(", ") {
-            let claim = format!(
-                "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ({id}, 'billing')"
-            );
-            sqlx::query(sqlx::AssertSqlSafe(claim))
-                .execute(&mut *elsewhere)
-                .await
-                .unwrap();
-        }
+        let claim = "INSERT INTO inbox_processed_messages (message_id, consumer_name) VALUES ('m-1', 'billing')";
+        sqlx::query(claim).execute(&mut *elsewhere).await.unwrap();
         elsewhere
     }
 
@@ -317,14 +310,14 @@ inbox_guarantees::on_each_server_tiered!(
         })
         .await;
         stalled.valve.is_reached().await;
-        let elsewhere = in_work_elsewhere(&stalled.sandbox, "'m-1'").await;
+        let elsewhere = in_work_elsewhere(&stalled.sandbox).await;
         let start = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                      VALUES ('m-1', 'billing', 0, 3, '')";
         stalled.sandbox.run(start).await;
-        stalled.sandbox.publish(order("m-1"));
-        // Each redelivery means that a claim found the row locked.
-        eventually("some redeliveries", || async {
-            stalled.record.deliveries("m-1") >= 4
+        let broker = &stalled.sandbox.broker;
+        broker.publish_redelivered("orders", order("m-1"));
+        eventually("some tries find the claim locked", || async {
+            stalled.running.monitor().total().in_progress_elsewhere >= 3
         })
         .await;
         let ids = quick_ids(4);
@@ -354,16 +347,13 @@ inbox_guarantees::on_each_server_tiered!(
         let starts = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, starts, last_failure) \
                       VALUES ('quick-0', 'billing', 0, 2, '')";
         stalled.sandbox.run(starts).await;
-        let elsewhere = in_work_elsewhere(&stalled.sandbox, "'quick-0', 'quick-1'").await;
         let ids = quick_ids(2);
         for id in &ids {
-            stalled.sandbox.publish(order(id));
+            stalled
+                .sandbox
+                .broker
+                .publish_redelivered("orders", order(id));
         }
-        eventually("each comes twice", || async {
-            ids.iter().all(|id| stalled.record.deliveries(id) >= 2)
-        })
-        .await;
-        elsewhere.rollback().await.unwrap();
         stalled.are_done(&ids).await;
         let sandbox = stalled.end().await;
         assert_eq!(sandbox.ledger_total().await, 3);
@@ -390,13 +380,7 @@ inbox_guarantees::on_each_server_tiered!(
             valve,
             running,
         } = stalled;
-        let elsewhere = in_work_elsewhere(&sandbox, "'killer'").await;
-        sandbox.publish(slow("killer"));
-        eventually("a redelivery", || async {
-            record.deliveries("killer") == 2
-        })
-        .await;
-        elsewhere.rollback().await.unwrap();
+        sandbox.broker.publish_redelivered("orders", slow("killer"));
         valve.is_reached().await;
         sandbox.publish(order("m-1"));
         eventually("it is delivered", || async {

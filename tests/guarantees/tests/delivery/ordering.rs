@@ -238,8 +238,8 @@ async fn messages_with_the_same_key_never_run_concurrently_and_keep_their_order(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_continues_past_a_failed_message_which_is_retried_later() {
-    // Long enough for all other messages to finish before the last run.
+async fn a_key_waits_for_the_retries_of_a_failed_message() {
+    // Long enough for all other messages to finish before the last run, if they did not wait.
     let retry = RetryPolicy::default().first_delay(Duration::from_millis(600));
     let inbox = KeyedInbox::<Postgres>::with(postgres::charge::handler(), &KEYS, |builder| {
         builder.retry(retry)
@@ -255,9 +255,11 @@ async fn a_key_continues_past_a_failed_message_which_is_retried_later() {
     inbox.every_effect_is_there_once(&KEYS, 10).await;
     inbox.witness.seen(|seen| {
         assert_eq!(seen.overlapping, HashSet::new());
-        // A failure breaks the order, because later messages do not wait for the retry.
-        assert_eq!(seen.begun["a"].last(), Some(&id("a", 1)));
+        assert_eq!(seen.failing[&id("a", 1)], 0);
     });
+    let of_key = "SELECT msg_id FROM ledger WHERE account = 'a' ORDER BY id";
+    let in_order: Vec<_> = (0..10).map(|number| id("a", number)).collect();
+    assert_eq!(inbox.sandbox.texts(of_key).await, in_order);
     inbox.running.stop().await;
 }
 

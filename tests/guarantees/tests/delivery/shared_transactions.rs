@@ -103,7 +103,8 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
                 self.stage.publish(&id(number));
             }
         }
-        all_acked(&self.stage.broker).await;
+        // The backlog fills the prefetch, so a message that fails is parked.
+        self.stage.until_finished(&self.sandbox).await;
     }
 
     /// Asserts that every delivery was acked and every message stored once. Only m-60 may be a dead letter.

@@ -118,7 +118,9 @@ async fn a_replayed_message_is_not_dropped() {
 async fn a_message_that_was_parked_for_its_transform_is_not_dropped() {
     let sandbox = Sqlite::fresh(8).await;
     let source = || orders(&sandbox).id("property").ignore_unknown_types();
-    let failing = source().transform(|_| async { Err("the registry is down".into()) });
+    let failing = source()
+        .unordered()
+        .transform(|_| async { Err("the registry is down".into()) });
     let running = billing(&sandbox, failing).start().await;
     sandbox.deliver(viewed("m-1")).await;
     running.stop().await;

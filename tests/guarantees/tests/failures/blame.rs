@@ -244,17 +244,27 @@ async fn a_start_recorded_without_a_response_does_not_count_as_a_crash_on_mysql(
     let pool = PoolOptions::new().connect_lazy_with(options);
     let fails = vec![Step::Fail("not yet")];
     let script = Script::default().first("m-1", [fails.clone(), fails, Vec::new()]);
-    let retry = RetryPolicy::default().max_delay(Duration::from_secs(1));
-    let stage = Stage::start(&pool, script, charge_thrice::handler(), |builder| {
+    // The first process stops while the message waits for its second attempt.
+    let hour = Duration::from_hours(1);
+    let retry = RetryPolicy::default()
+        .first_delay(hour)
+        .max_delay(hour)
+        .max_delay_in_memory(hour);
+    let first = Stage::start(&pool, script.clone(), charge_thrice::handler(), |builder| {
         builder.retry(retry)
     })
     .await;
-    stage.publish("m-1");
+    first.publish("m-1");
+    first.until_failed_tries(1).await;
+    first.stop().await;
+
+    let stage = Stage::start(&pool, script, charge_thrice::handler(), |builder| builder).await;
+    stage.deliver("m-0").await;
     // The next commit records the start of the redelivery.
-    stage.broker.until_settled(1).await;
     proxy.at_commits(&[AtCommit::CutAfter]);
-    all_acked(&stage.broker).await;
+    stage.redeliver("m-1").await;
     assert_eq!(proxy.struck(), 1);
+    assert_eq!(stage.script.runs("m-1"), 3);
     assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
     sandbox.assert_stored_once("m-1").await;
     stage.stop().await;

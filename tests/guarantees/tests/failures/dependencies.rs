@@ -23,11 +23,7 @@ fn every(delay: Duration) -> RetryPolicy {
 }
 
 on_each_database_tiered!(
-    #[inbox_handler(
-        consumer = "billing",
-        order_by = "payload:/account",
-        messages_per_transaction = 1
-    )]
+    #[inbox_handler(consumer = "billing", messages_per_transaction = 1)]
     pub(super) async fn charge(
         order: OrderPlaced,
         tx: &mut Tx<Db>,

@@ -88,7 +88,7 @@ on_each_database_tiered!(
         })
         .await;
         let runs_before = stage.script.runs("m-1");
-        all_acked(&stage.broker).await;
+        stage.until_finished(&sandbox).await;
         assert!(
             runs_before < *runs(5).end(),
             "the good ones waited for the retries"
@@ -124,13 +124,13 @@ on_each_database_tiered!(
             .run("ALTER TABLE inbox_processed_messages RENAME TO gone")
             .await;
         stage.publish("m-1");
-        eventually("two tries", || async { stage.verdicts("m-1").len() >= 2 }).await;
-        let handed_back = stage.acks("m-1") == 0;
+        stage.until_failed_tries(2).await;
+        let is_unacked = stage.acks("m-1") == 0;
         sandbox
             .run("ALTER TABLE gone RENAME TO inbox_processed_messages")
             .await;
         all_acked(&stage.broker).await;
-        assert!(handed_back, "acked without a claim");
+        assert!(is_unacked, "acked without a claim");
         assert_eq!(
             stage.script.runs("m-1"),
             1,
@@ -160,7 +160,7 @@ on_each_database_tiered!(
                 .await
                 .unwrap();
             stage.publish("m-1");
-            eventually("two tries", || async { stage.verdicts("m-1").len() >= 2 }).await;
+            stage.until_failed_tries(2).await;
             let (acks, runs) = (stage.acks("m-1"), stage.script.runs("m-1"));
             if committed {
                 elsewhere.commit().await.unwrap();
@@ -187,7 +187,9 @@ on_each_database_tiered!(
             swallow(<Db as Long>::STATEMENT),
         ] {
             let sandbox = Db::fresh(4).await;
-            let retry = RetryPolicy::default().first_delay(Duration::from_secs(3));
+            let retry = RetryPolicy::default()
+                .first_delay(Duration::from_secs(3))
+                .max_delay_in_memory(Duration::from_mins(1));
             let script = Script::default().once("m-1", [step]);
             let may_retry = Arc::new(AtomicBool::new(false));
             let stage = Stage::start(
@@ -205,10 +207,7 @@ on_each_database_tiered!(
             )
             .await;
             stage.publish("m-1");
-            eventually("the time-out", || async {
-                !stage.verdicts("m-1").is_empty()
-            })
-            .await;
+            stage.until_failed_tries(1).await;
             assert_eq!(stage.acks("m-1"), 0);
             let update = "UPDATE accounts SET balance = balance WHERE id = 'acc-1'";
             TimeLimit::new(Duration::from_mins(1))
@@ -397,11 +396,7 @@ mod privileges {
             sandbox.run(&format!("REVOKE {right} FROM {user}")).await;
             // Only a redelivery reads the dead letters.
             stage.broker.publish_redelivered("orders", order("m-1"));
-            // If the count of attempts cannot be deleted, the message is retried in memory instead of being nacked.
-            eventually("three tries", || async {
-                stage.verdicts("m-1").len() >= 3 || stage.script.runs("m-1") >= 3
-            })
-            .await;
+            stage.until_failed_tries(3).await;
             let acked = stage.acks("m-1");
             let counted = "SELECT sum(attempts) FROM inbox_attempts";
             let counted = sandbox.number(counted).await;
@@ -475,8 +470,10 @@ async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
         runs_before < *runs(5).end(),
         "m-2 waited for the retries of m-1"
     );
-    assert!(
-        matches!(stage.verdicts("m-1")[..], [Disposition::Nack { delay: Some(delay) }] if delay > Duration::from_secs(1))
+    assert_eq!(stage.verdicts("m-1"), [Disposition::Ack]);
+    assert_eq!(
+        sandbox.texts("SELECT message_id FROM inbox_messages").await,
+        ["m-1"]
     );
     let starts = stage.script.starts("m-1");
     assert_runs(starts.len(), 5, "max_conflict_runs is 5");
@@ -488,6 +485,12 @@ async fn conflicts_in_every_run<Db: TestDatabase + ScriptDatabase>(
             "wait {n} is too short"
         );
     }
+    eventually("the parked message runs again", || async {
+        stage.script.runs("m-1") > starts.len()
+    })
+    .await;
+    let parked_for = stage.script.starts("m-1")[starts.len()] - alone[4];
+    assert!(parked_for > Duration::from_secs(1), "{parked_for:?}");
     assert_eq!(sandbox.attempts("m-1").await, 0);
     assert_eq!(sandbox.ledger_rows("m-1").await, 0);
     stage.stop().await;
@@ -529,7 +532,7 @@ mod on_postgres {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_persistent_conflict_is_nacked_after_the_retry_limit_without_blocking_others() {
+    async fn a_persistent_conflict_is_parked_after_the_retry_limit_without_blocking_others() {
         let script = Script::default().always("m-1", [run(raise("40001"))]);
         conflicts_in_every_run(Postgres::fresh(4).await, charge::handler(), script, |b| b).await;
     }
@@ -667,7 +670,7 @@ mod on_mysql {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_persistent_conflict_is_nacked_after_the_retry_limit_without_blocking_others() {
+    async fn a_persistent_conflict_is_parked_after_the_retry_limit_without_blocking_others() {
         let script = Script::default().always("m-1", [run(signal(1213))]);
         conflicts_in_every_run(MySql::fresh(4).await, charge::handler(), script, |b| b).await;
     }
@@ -853,7 +856,7 @@ mod on_sqlite {
     }
 
     #[tokio::test]
-    async fn a_persistent_conflict_is_nacked_after_the_retry_limit_without_blocking_others() {
+    async fn a_persistent_conflict_is_parked_after_the_retry_limit_without_blocking_others() {
         let (log, _guard) = EventLog::of_thread();
         let sandbox = Sqlite::fresh(4).await;
         let other = sqlite_pool(sandbox.url.as_ref(), 1).await;

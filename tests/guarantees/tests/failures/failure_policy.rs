@@ -748,7 +748,7 @@ mod on_mysql {
                     .claim_timeout(Duration::from_secs(1))
                     .on_fail_point(move |step, _| {
                         if step == FailPoint::BeforeClaim
-                            && seen.fetch_add(1, Ordering::SeqCst) == 1
+                            && seen.fetch_add(1, Ordering::SeqCst) == 0
                         {
                             striking.at_commits(&[AtCommit::CutAfter]);
                         }
@@ -756,7 +756,8 @@ mod on_mysql {
             },
         )
         .await;
-        stage.publish("m-1");
+        // Only the start of a redelivery is recorded.
+        stage.broker.publish_redelivered("orders", order("m-1"));
         eventually("the cut", || async { proxy.struck() == 1 }).await;
         elsewhere.rollback().await.unwrap();
         eventually("it is processed", || async {

@@ -27,8 +27,9 @@ use crate::operation::{Operation, Setup, Step, sequence};
 use crate::system::System;
 
 /// How long a step may take. Most differences only show when this limit expires, so shrinking uses a shorter one.
+/// That still exceeds the three seconds for which an inline delivery waits for rows that no process takes.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
-const SHRINKING_STEP_LIMIT: Duration = Duration::from_secs(2);
+const SHRINKING_STEP_LIMIT: Duration = Duration::from_secs(4);
 const SHRINKING_LIMIT: Duration = Duration::from_mins(3);
 
 mod slow {
@@ -73,6 +74,8 @@ async fn explore<Db: TestDatabase>() {
     for event in [
         "crashes",
         "purged claims",
+        "parked behind a row",
+        "left their key",
         "Deploy",
         "ReplaceMailer",
         "ReplayCollision",
@@ -166,10 +169,10 @@ impl Run {
                 }
             }
             self.count(operation.split('(').next().unwrap(), 1);
-            self.count(
-                "crashes",
-                model.services[step.service].events.crashes.into(),
-            );
+            let events = &model.services[step.service].events;
+            self.count("crashes", events.crashes.into());
+            self.count("parked behind a row", events.parked_behind);
+            self.count("left their key", events.left_key);
         }
     }
 
@@ -192,7 +195,12 @@ fn describe(step: Step, message: usize, model: &Model) -> String {
         } else {
             "inline"
         };
-        format!(" {version:?} ({mode})")
+        let order = if service.keeps_order(version) {
+            ""
+        } else {
+            ", unordered"
+        };
+        format!(" {version:?} ({mode}{order})")
     });
     format!(
         "{consumer:<8}{message:>3} {operation:<52}{}",

@@ -90,11 +90,23 @@ pub(crate) enum Row {
     Blocking,
 }
 
-/// The row that a stored message leaves when it is processed.
+/// How a message got its row.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum RowKind {
+    /// It was parked without a key, or replayed without an earlier row.
+    #[default]
+    Parked,
+    /// It was parked with its key. The row acts like a stored one, but never blocks its key and cannot be rerun.
+    ParkedInOrder,
+    Stored,
+}
+
+/// The row that a message leaves when it is processed, unless it was parked without a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DoneRow {
     WithPayload,
     Erased,
+    ParkedInOrder,
 }
 
 const DUE: Option<Row> = Some(Row::Pending { is_due: true });
@@ -145,6 +157,9 @@ pub(crate) struct Message {
     pub(crate) topic: Topic,
     /// This is read from the database, because it depends on which version won the lease.
     pub(crate) done_row: Option<DoneRow>,
+    row_kind: RowKind,
+    /// Whether its row is known to have been delayed or replayed.
+    is_retry: bool,
     /// The number of its messages for the broker that are in the outbox, and not erased.
     resendable: u32,
     /// The number of copies that resends have added at the broker.
@@ -183,8 +198,12 @@ pub(crate) struct Events {
     pub(crate) crashes: bool,
     /// The messages that the broker delivers again.
     pub(crate) rewound: Vec<usize>,
-    /// The stored messages that take effect, in the order of each key.
+    /// The messages that take effect in the order of their keys, inline or from a row.
     pub(crate) ordered_effects: Vec<usize>,
+    /// The number of inline deliveries that are parked behind a row of their key.
+    pub(crate) parked_behind: usize,
+    /// The number of rows that lose their key, because they came too early.
+    pub(crate) left_key: usize,
     /// Whether more than one result would be correct, which rules the step out.
     is_racy: bool,
 }
@@ -200,6 +219,8 @@ pub(crate) struct Service {
     pub(crate) running: Vec<Version>,
     /// Whether each version is in stored mode.
     stores: [bool; 2],
+    /// The version whose sources are `unordered()`.
+    unordered: Option<Version>,
     pub(crate) has_hook: bool,
     pub(crate) has_transform: bool,
     /// The message that waits in a row without an id, and the state of that row. Two such rows would race.
@@ -207,7 +228,7 @@ pub(crate) struct Service {
     pub(crate) is_paused: bool,
     pub(crate) today: u32,
     pub(crate) events: Events,
-    /// The stored messages, oldest first. Each keeps its position for a replay or a rerun.
+    /// The messages whose rows have a key, oldest first. Each keeps its position for a replay or a rerun.
     order: Vec<usize>,
     /// The last day whose claims may have been purged.
     watermark: Option<u32>,
@@ -231,6 +252,7 @@ impl Model {
         services[1].running.push(Version::New);
         services[setup.hooked_service].has_hook = true;
         services[setup.transformed_service].has_transform = true;
+        services[setup.transformed_service].unordered = setup.unordered_version;
         Self {
             services,
             mailer: Version::Old,
@@ -361,6 +383,20 @@ impl Model {
 impl Service {
     pub(crate) fn is_stored(&self, version: Version) -> bool {
         self.stores[version as usize]
+    }
+
+    pub(crate) fn keeps_order(&self, version: Version) -> bool {
+        self.unordered != Some(version)
+    }
+
+    /// Returns the messages whose unfinished rows have a key, sorted by key and then by age.
+    pub(crate) fn keyed_rows(&self) -> Vec<(usize, RowKind)> {
+        let numbers = [self.with_key(0), self.with_key(1)].concat();
+        Vec::from_iter(
+            numbers
+                .into_iter()
+                .map(|it| (it, self.messages[it].row_kind)),
+        )
     }
 
     /// Checks and adopts the result of a purge. The model says which records may go, but not when they must.
@@ -541,15 +577,15 @@ impl Service {
     fn receive(&mut self, number: usize, is_redelivered: bool) {
         let version = self.queue.version;
         match self.messages[number].behavior {
-            // In stored mode, the message holds up its source instead, until `max_hold` ends.
-            Behavior::TransformFails if !self.is_stored(version) => {
+            // The message holds up an ordered source instead, until `max_hold` ends.
+            Behavior::TransformFails if !self.keeps_order(version) => {
                 self.add_unrouted_row(number, false);
             }
             behavior if Behavior::OF_TRANSFORM.contains(&behavior) => {
                 self.messages[number].fail_unrouted();
             }
             _ => {
-                if !self.accept(number, version, is_redelivered) {
+                if !self.accept(number, version, is_redelivered, self.keeps_order(version)) {
                     self.broker.push_back(number);
                 }
             }
@@ -586,13 +622,20 @@ impl Service {
             self.messages[number].fail_unrouted();
             None
         } else {
-            (!self.accept(number, version, true)).then_some(Row::Leased)
+            // It has already lost its place, so an inline handler runs it outside the order.
+            (!self.accept(number, version, true, false)).then_some(Row::Leased)
         };
         self.unrouted = Some(number).zip(row);
     }
 
     /// Gives a copy that was just routed to its handler, or stores it. Returns `false` if the process crashes.
-    fn accept(&mut self, number: usize, version: Version, is_redelivered: bool) -> bool {
+    fn accept(
+        &mut self,
+        number: usize,
+        version: Version,
+        is_redelivered: bool,
+        keeps_key: bool,
+    ) -> bool {
         let is_stored = self.is_stored(version);
         if is_stored && self.crashes(number, FailPoint::BeforeStore) {
             return false;
@@ -620,21 +663,73 @@ impl Service {
         if state.is_claimed || state.stops_copies() || (finds_row && state.is_waiting()) {
             return true;
         }
-        if state.row.is_none() {
+        if state.row.is_none() && done_row.is_none() {
             self.order.retain(|&it| it != number);
+            let message = &mut self.messages[number];
+            (message.row_kind, message.is_retry) = (RowKind::Parked, false);
         }
         match behavior {
             _ if is_late => self.state(number).letter = Some(Letter::Late),
-            _ if is_stored => {
-                self.state(number).row = Some(Row::Blocked { is_due: true });
-                self.order.push(number);
+            _ if is_stored => self.add_keyed_row(number, RowKind::Stored, true),
+            _ if keeps_key && !self.with_key(key_of(number)).is_empty() => {
+                return self.park_behind(number);
             }
-            Behavior::Fail | Behavior::Postpone if state.is_unfinished() => {}
-            Behavior::Fail | Behavior::Postpone => self.state(number).row = DELAYED,
+            Behavior::Fail | Behavior::Postpone | Behavior::TooEarly if state.is_unfinished() => {}
+            Behavior::Fail | Behavior::Postpone if keeps_key => {
+                self.add_keyed_row(number, RowKind::ParkedInOrder, false);
+            }
+            Behavior::Fail | Behavior::Postpone | Behavior::TooEarly => {
+                self.state(number).row = DELAYED;
+            }
             Behavior::Reject => self.reject(number),
-            _ => return self.commit(number) && !self.crashes(number, FailPoint::AfterCommit),
+            _ if self.commit(number) => {
+                self.events
+                    .ordered_effects
+                    .extend(keeps_key.then_some(number));
+                return !self.crashes(number, FailPoint::AfterCommit);
+            }
+            _ => return false,
         }
         true
+    }
+
+    /// Parks an inline delivery whose key has unfinished rows. Returns `false` if the process crashes.
+    fn park_behind(&mut self, number: usize) -> bool {
+        self.advance_keys();
+        let mut rows = self
+            .with_key(key_of(number))
+            .into_iter()
+            .map(|it| &self.messages[it]);
+        let head = rows
+            .find(|it| !matches!(it.state.row, Some(Row::Blocked { .. })))
+            .unwrap();
+        // The delivery would stay in memory until the lease expires, because the head seems to be running.
+        let is_held = head.state.row == Some(Row::Leased) && !head.is_retry;
+        // If the rows finish first, it runs inline. After these outcomes, it would then have another kind of row.
+        let may_run_inline = head.state.row == DUE && self.handles(head.topic);
+        let Message {
+            state, behavior, ..
+        } = self.messages[number];
+        let differs_inline = matches!(
+            behavior,
+            Behavior::Reject | Behavior::TooEarly | Behavior::Crash(_)
+        );
+        self.events.is_racy |= is_held || (may_run_inline && differs_inline);
+        if self.crashes(number, FailPoint::BeforeStore) {
+            return false;
+        }
+        if !state.is_waiting() {
+            self.add_keyed_row(number, RowKind::ParkedInOrder, true);
+            self.events.parked_behind += 1;
+        }
+        true
+    }
+
+    fn add_keyed_row(&mut self, number: usize, kind: RowKind, is_due: bool) {
+        let message = &mut self.messages[number];
+        message.state.row = Some(Row::Blocked { is_due });
+        (message.row_kind, message.is_retry) = (kind, !is_due);
+        self.order.push(number);
     }
 
     fn run_row(&mut self, number: usize) {
@@ -642,10 +737,12 @@ impl Service {
             state,
             behavior,
             is_rerunning,
+            row_kind,
             ..
         } = self.messages[number];
         let has_ended = state.is_claimed || (state.is_discarded() && state.stops_copies());
         let is_ordered = self.order.contains(&number);
+        let dead = (is_ordered && row_kind == RowKind::Stored).then_some(Row::Blocking);
         self.state(number).row = if behavior == Behavior::TransformFails {
             DELAYED
         } else if has_ended && !is_rerunning {
@@ -653,20 +750,25 @@ impl Service {
         } else if behavior == Behavior::TransformRejects {
             // No handler has failed, so the hook does not run.
             self.state(number).letter = Some(Letter::Open);
-            is_ordered.then_some(Row::Blocking)
+            dead
         } else if state.is_dead() {
-            is_ordered.then_some(Row::Blocking)
+            dead
         } else if behavior == Behavior::Reject {
             self.reject(number);
-            is_ordered.then_some(Row::Blocking)
+            dead
         } else if matches!(behavior, Behavior::Fail | Behavior::Postpone) {
+            self.messages[number].is_retry = true;
+            DELAYED
+        } else if behavior == Behavior::TooEarly {
+            self.order.retain(|&it| it != number);
+            self.events.left_key += usize::from(is_ordered);
             DELAYED
         } else if self.commit(number) {
             self.events
                 .ordered_effects
                 .extend(is_ordered.then_some(number));
-            // A stored row ends with the commit, and a parked row with the ack. A rerun makes any row a stored one.
-            let is_parked = !is_ordered && !is_rerunning && !self.is_stored(self.running[0]);
+            // A row that was parked without a key ends with the ack, and any other with the commit.
+            let is_parked = row_kind == RowKind::Parked && !self.is_stored(self.running[0]);
             (self.crashes(number, FailPoint::AfterCommit) && is_parked).then_some(Row::Leased)
         } else {
             Some(Row::Leased)
@@ -712,7 +814,8 @@ impl Service {
             let message = &self.messages[number];
             // These copies share transactions. One that runs again alone finds its waiting original, while one that
             // runs only once overtakes it. Either result is correct, so only `Duplicate` sends such a copy.
-            let is_certain = always_finds_row || !message.state.is_waiting();
+            let finds_key = self.keeps_order(self.queue.version) && self.order.contains(&number);
+            let is_certain = always_finds_row || finds_key || !message.state.is_waiting();
             if self.queue.carries(message.topic) && self.is_covered(message) && is_certain {
                 self.events.rewound.push(number);
                 self.receive(number, false);
@@ -724,6 +827,7 @@ impl Service {
         let message = &mut self.messages[number];
         message.reruns += 1;
         (message.is_rerunning, message.state.row) = (true, DUE);
+        (message.row_kind, message.is_retry) = (RowKind::Stored, true);
         self.reorder(number);
     }
 
@@ -738,6 +842,7 @@ impl Service {
             self.events.is_refused = true;
         } else {
             (state.letter, state.row) = (Some(Letter::Replayed), DUE);
+            self.messages[number].is_retry = true;
             self.reorder(number);
         }
     }

@@ -16,6 +16,8 @@ pub(crate) struct Setup {
     pub(crate) hooked_service: usize,
     /// The service whose messages get their type from a transform.
     pub(crate) transformed_service: usize,
+    /// The version of that service whose sources are `unordered()`. All others keep the order of a key in both modes.
+    pub(crate) unordered_version: Option<Version>,
 }
 
 /// An operation on one service.
@@ -91,6 +93,8 @@ pub(crate) enum Behavior {
     Succeed,
     Fail,
     Postpone,
+    /// Fails, and lets the later messages of its key pass.
+    TooEarly,
     Reject,
     /// Succeeds, but the process crashes if the message reaches this point during the step.
     Crash(FailPoint),
@@ -148,6 +152,11 @@ pub(crate) fn sequence(seed: u64) -> (Setup, Vec<Step>) {
         prefers_partitions: seed.is_multiple_of(2),
         hooked_service: usize::from(seed.is_multiple_of(3)),
         transformed_service: usize::from(matches!(seed % 4, 1 | 2)),
+        unordered_version: match seed % 5 {
+            0 | 4 => Some(Version::Old),
+            1 => Some(Version::New),
+            _ => None,
+        },
     };
     let step = |_| Step {
         service: rng.usize(..2),
@@ -164,7 +173,10 @@ fn operation(rng: &mut Rng) -> Operation {
     use FailPoint::{AfterCommit, BeforeCommit, BeforeStore};
     use Operation::*;
     let behavior = match rng.u8(..100) {
-        ..68 => any(rng, &[Succeed, Succeed, Fail, Postpone, Reject, Reject]),
+        ..68 => any(
+            rng,
+            &[Succeed, Succeed, Fail, Postpone, TooEarly, Reject, Reject],
+        ),
         68..88 => any(rng, &Behavior::OF_TRANSFORM),
         _ => Crash(any(rng, &[BeforeStore, BeforeCommit, AfterCommit])),
     };

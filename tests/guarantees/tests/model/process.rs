@@ -118,7 +118,8 @@ impl<Db: TestDatabase> Scripted<Db> {
                 Err(HandlerError::reject("the transform was skipped"))
             }
             Behavior::Fail => Err(HandlerError::retry_after(DELAY, "failed")),
-            Behavior::Postpone => Err(HandlerError::postpone(DELAY, "too early")),
+            Behavior::Postpone => Err(HandlerError::postpone(DELAY, "not approved")),
+            Behavior::TooEarly => Err(HandlerError::too_early(DELAY, "too early")),
             Behavior::Reject => Err(HandlerError::reject("rejected")),
         }
     }

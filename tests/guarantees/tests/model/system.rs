@@ -24,7 +24,9 @@ use inbox_runtime::testing::TimeLimit;
 use inbox_runtime::{Envelope, Inbox, InboxBuilder, Place, SourceConfig};
 use sqlx::{Database as _, Pool, Postgres, Sqlite};
 
-use crate::model::{DoneRow, LAST_DAY, Letter, Model, Row, SERVICES, Service, State, key_of};
+use crate::model::{
+    DoneRow, LAST_DAY, Letter, Model, Row, RowKind, SERVICES, Service, State, key_of,
+};
 use crate::operation::{Behavior, Operation, Setup, Step};
 use crate::process::{Process, Script, Scripted, destination, transform};
 use crate::version::{MAILER, PAYMENTS, REFUNDS, Version};
@@ -64,6 +66,8 @@ pub(crate) struct Snapshot {
     pub(crate) done_rows: BTreeMap<usize, DoneRow>,
     /// The rows without an id.
     unrouted: Vec<Row>,
+    /// The messages whose unfinished rows have an ordering key, oldest first.
+    keyed_rows: Vec<(usize, RowKind)>,
 }
 
 impl<Db: TestDatabase> System<Db> {
@@ -187,8 +191,10 @@ impl<Db: TestDatabase> System<Db> {
              UNION ALL SELECT concat_ws(' ', min(destination), 'sent'), 0 FROM inbox_outbox
                  WHERE is_local = 0 GROUP BY message_id HAVING count(sent_at) = count(*)
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id,
-                 CASE WHEN length(payload) > 0 THEN 'kept' ELSE 'erased' END), 0 FROM inbox_messages
-                 WHERE status = 'done'
+                 CASE WHEN is_stored = 2 THEN 'parked' WHEN length(payload) > 0 THEN 'kept' ELSE 'erased' END), 0
+                 FROM inbox_messages WHERE status = 'done'
+             UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'keyed', is_stored), id FROM inbox_messages
+                 WHERE status NOT IN ('done', 'dead') AND ordering_key IS NOT NULL
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'claim'), 0 FROM inbox_processed_messages
              UNION ALL SELECT concat_ws(' ', COALESCE(consumer_name, recipients), message_id, 'letter',
                  CASE WHEN consumer_name IS NULL THEN concat_ws(' ', 'unrouted', {TYPED}) END,
@@ -243,6 +249,9 @@ impl<Db: TestDatabase> System<Db> {
                 ["sent"] => state.outgoing_ids += 1,
                 ["kept"] => _ = snapshot.done_rows.insert(number, DoneRow::WithPayload),
                 ["erased"] => _ = snapshot.done_rows.insert(number, DoneRow::Erased),
+                ["parked"] => _ = snapshot.done_rows.insert(number, DoneRow::ParkedInOrder),
+                ["keyed", "1"] => snapshot.keyed_rows.push((number, RowKind::Stored)),
+                ["keyed", "2"] => snapshot.keyed_rows.push((number, RowKind::ParkedInOrder)),
                 ["claim"] if !state.is_claimed => state.is_claimed = true,
                 ["letter", "unrouted", typed, ref reason @ ..] => {
                     let letter = match reason {
@@ -312,6 +321,14 @@ impl<Db: TestDatabase> System<Db> {
                 return Err(format!(
                     "the unrouted rows of {consumer} are {:?}, but must be {:?}",
                     snapshot.unrouted, service.unrouted
+                ));
+            }
+            let mut keyed_rows = snapshot.keyed_rows.clone();
+            keyed_rows.sort_by_key(|&(number, _)| key_of(number));
+            if keyed_rows != service.keyed_rows() {
+                return Err(format!(
+                    "the rows with a key of {consumer} are {keyed_rows:?}, but must be {:?}",
+                    service.keyed_rows()
                 ));
             }
             let (mut actual, mut expected) = (
@@ -572,9 +589,11 @@ impl<Db: TestDatabase> System<Db> {
             .poll_interval(POLL_INTERVAL)
             .report_interval(None);
         for queue in version.queues() {
-            // The source cannot delay messages, so they are parked.
             let source = self.broker.queue(&queue.name(settings.consumer));
             let mut source = SourceConfig::new(source.with_capabilities(Capabilities::new()));
+            if !service.keeps_order(version) {
+                source = source.unordered();
+            }
             if service.has_transform {
                 let script = Arc::clone(&self.scripts[number]);
                 source = source

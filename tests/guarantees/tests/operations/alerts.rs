@@ -479,6 +479,7 @@ async fn each_fault_in_the_applications_code_raises_an_alert_that_expires() {
     let sandbox = Postgres::fresh(10).await;
     let orders = SourceConfig::new(sandbox.broker.queue("orders"))
         .id([Place::IdProperty])
+        .unordered()
         .transform(|envelope| async {
             match envelope.id.as_deref() {
                 Some("transform") => Err(HandlerError::retry_after(MINUTE, "the vault is down")),

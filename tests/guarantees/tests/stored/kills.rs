@@ -4,11 +4,18 @@ use inbox_guarantees::child::{Consumer, Orders, number, steps};
 use inbox_guarantees::rabbitmq::TestQueue;
 use inbox_guarantees::{TestDatabase, environment, on_each_database_tiered, order};
 use inbox_runtime::brokers::rabbitmq::QueueKind;
+use lapin::types::AMQPValue;
 use sqlx::Postgres;
 
 use crate::fleet::{Fleet, several_polls};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_consumer");
+
+/// Declares a queue that keeps its order, which a handler with an ordering key requires.
+async fn ordered_queue() -> TestQueue {
+    let single = [("x-single-active-consumer", AMQPValue::Boolean(true))];
+    TestQueue::on(&environment("AMQP_URL"), QueueKind::Classic, &single).await
+}
 
 fn orders<Db: TestDatabase>(fleet: &Fleet<Db>, queue: &TestQueue) -> Orders {
     Orders {
@@ -25,7 +32,7 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_kills_every_process_ends_as_a_dead_head() {
         let fleet = Fleet::<Db>::new().await;
-        let queue = TestQueue::new(QueueKind::Classic).await;
+        let queue = ordered_queue().await;
         for id in ["a-1", "a-2", "a-3"] {
             queue.publish(order(id)).await;
         }
@@ -50,7 +57,7 @@ on_each_database_tiered!(
 #[tokio::test(flavor = "multi_thread")]
 async fn another_process_takes_over_from_a_killed_one() {
     let fleet = Fleet::<Postgres>::new().await;
-    let queue = TestQueue::new(QueueKind::Classic).await;
+    let queue = ordered_queue().await;
     let mut ids = Vec::new();
     for step in steps() {
         for id in [1, 2, 3].map(|n| format!("{step:?}-{n}")) {

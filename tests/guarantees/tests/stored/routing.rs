@@ -33,6 +33,8 @@ impl<Db: TestDatabase> Fleet<Db> {
     fn transforming(&self, specs: &[HandlerSpec], transform: Transform) -> InboxBuilder<Db> {
         let source = SourceConfig::new(self.sandbox.broker.queue("orders"))
             .id([Place::IdProperty])
+            // Otherwise a message whose transform is down would hold the source, and not be parked.
+            .unordered()
             .transform(move |envelope| async move {
                 let name = envelope.text_at("/customer").unwrap();
                 match transform {

@@ -531,10 +531,7 @@ mod on_postgres {
         let script = Script::default().once("m-1", [run(format!("PREPARE TRANSACTION '{name}'"))]);
         let trial = Trial::start(Postgres::fresh(4).await, script, charge::handler()).await;
         trial.stage.publish("m-1");
-        eventually("a second try", || async {
-            trial.stage.broker.settled().len() >= 2
-        })
-        .await;
+        trial.stage.until_failed_tries(2).await;
         // Uses another account, because the first account's row stays locked.
         let other = Envelope::new(r#"{"account":"acc-2","amount":100}"#);
         trial

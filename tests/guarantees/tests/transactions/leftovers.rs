@@ -333,10 +333,7 @@ where
     let stage = stage(&sandbox, Script::default(), handler).await;
     sandbox.run(&swallows).await;
     stage.publish("m-1");
-    eventually("several tries", || async {
-        stage.verdicts("m-1").len() >= 3
-    })
-    .await;
+    stage.until_failed_tries(3).await;
     assert_eq!(
         stage.acks("m-1"),
         0,
@@ -385,10 +382,7 @@ where
     let script = Script::default().always("m-1", [Step::Fail("out of stock")]);
     let stage = stage(&sandbox, script, handler).await;
     stage.publish("m-1");
-    eventually("several tries", || async {
-        stage.verdicts("m-1").len() >= 5
-    })
-    .await;
+    stage.until_failed_tries(5).await;
     assert_eq!(
         stage.acks("m-1"),
         0,

@@ -17,7 +17,7 @@ type Reads = Arc<AtomicU32>;
 async fn both_updates_count<H: Handler<Db: TestDatabase>>(handler: H) {
     let sandbox = H::Db::fresh(8).await;
     let inbox = sandbox.inbox().register(handler).state(Reads::default());
-    let running = inbox.start().await;
+    let running = inbox.fast_retries().start().await;
     for id in ["m-1", "m-2"] {
         sandbox.publish(order(id));
     }

@@ -2,8 +2,10 @@
 //!
 //! The folder `v0.1` has those rows, which are format 1, for each database. **Those files and the results that this
 //! test expects must never change.** `tests/checks/compatibility` compares the files and their migration with the last
-//! release. A new format gets a new migration and rows of its own, as `CONTRIBUTING.md` describes.
+//! release. A new format gets a new migration and rows of its own, as `CONTRIBUTING.md` describes. The same
+//! rules hold for the folder `parked-in-order`, whose rows are a later addition to format 1.
 
+mod parked_in_order;
 mod service;
 
 use std::fs;
@@ -53,11 +55,11 @@ fn tables<Db: TestDatabase>() -> Vec<String> {
     Vec::from_iter(kinds.map(|kind| Tables::default().name(*kind).to_owned()))
 }
 
-/// Replaces the inbox's tables with those of version 0.1, and returns when their rows were recorded.
-async fn load_frozen_rows<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> u64 {
+/// Replaces the inbox's tables with those of format 1 and the rows in `folder`. Returns when the rows were recorded.
+async fn load_frozen_rows<Db: TestDatabase>(sandbox: &Sandbox<Db>, folder: &str) -> u64 {
     let (root, database) = (env!("CARGO_MANIFEST_DIR"), Db::URL_SCHEMES[0]);
     let migration = format!("{root}/../../inbox-runtime/migrations/{database}/0001_inbox.sql");
-    let rows = format!("{root}/tests/operations/frozen/v0.1/{database}.sql");
+    let rows = format!("{root}/tests/operations/frozen/{folder}/{database}.sql");
     let [migration, rows] = [migration, rows].map(|path| fs::read_to_string(path).unwrap());
     for statements in [DROP_INBOX_TABLES, &migration, &rows] {
         sandbox.run(statements).await;
@@ -126,7 +128,7 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
 
 async fn upgrade_and_process<Db: Handlers>() {
     let sandbox = &Db::fresh(10).await;
-    let recorded_at = load_frozen_rows(sandbox).await;
+    let recorded_at = load_frozen_rows(sandbox, "v0.1").await;
     migrate(&sandbox.pool).await.unwrap();
     for table in tables::<Db>() {
         assert!(sandbox.count(&table).await > 0, "{table} has no sample row");

@@ -1,0 +1,24 @@
+-- The rows of inline messages that were parked with their ordering key. Do not edit them; see ../mod.rs.
+-- Recorded at: 1799130823
+
+INSERT INTO inbox_processed_messages (message_id, consumer_name, received_at, message_type, payload_hash, claim_nonce)
+    VALUES ('done-1', 'billing', '2027-01-05 06:33:43.306788', 'OrderPlaced', X'0B4E454870318527', 9018784998245986278);
+
+INSERT INTO inbox_dead_letters (id, entry_key, source, consumer_name, message_id, message_type, handler, status, reason, failure, cause, attempts, headers, payload, first_failed_at, last_failed_at, replays)
+    VALUES (1, X'62C31DE977E7337C2B9B22FAD043F96226D779E3763BA36050E15135F85DCBFB', 'orders', 'billing', 'dead-1', 'OrderPlaced', 'operations::frozen::parked_in_order::slow_mysql::charge', 'open', 'rejected', 'no', '08e1eb2214cd', 1, '{"content_type":null,"correlation_id":null,"headers":[],"id":"dead-1","key":"acc-1","published_at":null,"type":"OrderPlaced"}', '{"account":"acc-1","amount":100}', '2027-01-05 06:33:43.365131', '2027-01-05 06:33:43.373810', 0);
+
+INSERT INTO inbox_attempts (message_id, consumer_name, attempts, first_failed_at, last_failed_at, last_failure, starts)
+    VALUES ('dead-1', 'billing', 1, '2027-01-05 06:33:43.365131', '2027-01-05 06:33:43.365131', 'no', 0);
+INSERT INTO inbox_attempts (message_id, consumer_name, attempts, first_failed_at, last_failed_at, last_failure, starts)
+    VALUES ('head-1', 'billing', 1, '2027-01-05 06:33:43.423621', '2027-01-05 06:33:43.423621', 'not yet', 0);
+
+INSERT INTO inbox_messages (id, consumer_name, message_id, source, status, headers, payload, stored_at, next_attempt_at, ordering_key, message_type, done_at, delayed_since, requested_until, is_stored, is_retry, lost_leases, last_error)
+    VALUES (1, 'billing', 'done-1', 'orders', 'done', '{"content_type":null,"correlation_id":null,"headers":[],"id":"done-1","key":"acc-1","published_at":null,"type":"OrderPlaced"}', '{"account":"acc-1","amount":100}', '2027-01-05 06:33:42.795627', '2027-01-05 06:33:43.312821', 'acc-1', 'OrderPlaced', '2027-01-05 06:33:43.332352', '2027-01-05 06:33:42.738764', '2027-01-05 06:33:43.260007', 2, 1, 0, 'not yet');
+INSERT INTO inbox_messages (id, consumer_name, message_id, source, status, headers, payload, stored_at, next_attempt_at, ordering_key, message_type, received_at, is_stored, is_retry, lost_leases)
+    VALUES (2, 'billing', 'dead-1', 'orders', 'dead', '{"content_type":null,"correlation_id":null,"headers":[],"id":"dead-1","key":"acc-1","published_at":null,"type":"OrderPlaced"}', '{"account":"acc-1","amount":100}', '2027-01-05 06:33:42.898612', '2027-01-05 06:33:43.367130', 'acc-1', 'OrderPlaced', '2027-01-05 06:33:42.898612', 2, 0, 0);
+INSERT INTO inbox_messages (id, consumer_name, message_id, source, status, headers, payload, stored_at, next_attempt_at, ordering_key, message_type, delayed_since, requested_until, is_stored, is_retry, lost_leases, last_error)
+    VALUES (3, 'billing', 'head-1', 'orders', 'pending', '{"content_type":null,"correlation_id":null,"headers":[],"id":"head-1","key":"acc-1","published_at":null,"type":"OrderPlaced"}', '{"account":"acc-1","amount":100}', '2027-01-05 06:33:43.438136', '2027-01-05 18:33:43.438136', 'acc-1', 'OrderPlaced', '2027-01-05 06:33:43.411030', '2027-01-05 18:33:43.438136', 2, 1, 0, 'not yet');
+INSERT INTO inbox_messages (id, consumer_name, message_id, source, status, headers, payload, stored_at, next_attempt_at, ordering_key, message_type, received_at, is_stored, is_retry, lost_leases)
+    VALUES (4, 'billing', 'waiting-1', 'orders', 'waiting', '{"content_type":null,"correlation_id":null,"headers":[],"id":"waiting-1","key":"acc-1","published_at":null,"type":"OrderPlaced"}', '{"account":"acc-1","amount":100}', '2027-01-05 06:33:43.473916', '2027-01-05 06:33:43.473916', 'acc-1', 'OrderPlaced', '2027-01-05 06:33:43.473916', 2, 0, 0);
+INSERT INTO inbox_messages (id, consumer_name, message_id, source, status, headers, payload, stored_at, next_attempt_at, ordering_key, message_type, received_at, is_stored, is_retry, lost_leases)
+    VALUES (5, 'billing', 'waiting-2', 'orders', 'waiting', '{"content_type":null,"correlation_id":null,"headers":[],"id":"waiting-2","key":"acc-1","published_at":null,"type":"OrderPlaced"}', '{"account":"acc-1","amount":100}', '2027-01-05 06:33:43.504383', '2027-01-05 06:33:43.504383', 'acc-1', 'OrderPlaced', '2027-01-05 06:33:43.504383', 2, 0, 0);
