@@ -1,8 +1,11 @@
 //! Each consumer's record: its id rules, its retention, and whether it is paused.
 
+use std::time::Duration;
+
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{BuilderExt as _, accept_ids, eventually, on_each_database_tiered};
 use inbox_runtime::brokers::cron::Cron;
+use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Place, SourceConfig};
 
@@ -195,7 +198,10 @@ on_each_database_tiered!(
         fleet
             .clerk
             .fail(|_| Some(HandlerError::new("a bad deploy")));
-        let old = fleet.inbox(INLINE).start().await;
+        // Both wait in memory when the pause begins. A message that fails while its source closes is parked instead.
+        let delay = Duration::from_secs(4);
+        let retry = RetryPolicy::default().first_delay(delay).max_delay(delay);
+        let old = fleet.inbox(INLINE).retry(retry).start().await;
         let monitor = old.monitor();
         fleet.publish(&["a-1", "b-1"]);
         eventually("both have failed", || async {
