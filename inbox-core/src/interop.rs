@@ -47,7 +47,8 @@ impl<Db: Database> Tx<Db> {
     /// ```
     #[track_caller] // For the test kit's report. It has no effect on an `async fn`.
     pub fn as_sqlx(&mut self) -> impl Future<Output = Result<SqlxTx<'_, Db>, sqlx::Error>> {
-        let beginning = Acquire::begin(self);
+        self.start_statement();
+        let beginning = Transaction::begin(self.borrow_connection(), None);
         async {
             // Not dropped even if this future is, for the reason that `Savepoint::release` gives.
             let mut transaction = ManuallyDrop::new(beginning.await?);
@@ -66,7 +67,8 @@ impl<Db: Database> Tx<Db> {
     }
 }
 
-/// `begin` creates a savepoint, as it does in sqlx's own transactions.
+/// `begin` creates a savepoint, as it does in sqlx's own transactions. On PostgreSQL, it takes a second round trip, so
+/// that the inbox notices if a timeout interrupts the `commit`.
 impl<'t, Db: Database> Acquire<'t> for &'t mut Tx<Db> {
     type Database = Db;
     type Connection = &'t mut Db::Connection;
@@ -80,7 +82,12 @@ impl<'t, Db: Database> Acquire<'t> for &'t mut Tx<Db> {
     #[track_caller]
     fn begin(self) -> BoxFuture<'t, sqlx::Result<Transaction<'t, Db>>> {
         self.start_statement();
-        Transaction::begin(self.borrow_connection(), None)
+        self.borrow_connection();
+        Box::pin(async move {
+            let mut transaction = Transaction::begin(&mut *self.conn, None).await?;
+            Db::guard_nested(&mut transaction, &mut self.nested).await?;
+            Ok(transaction)
+        })
     }
 }
 

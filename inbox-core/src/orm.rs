@@ -227,6 +227,9 @@ impl<Db: Database> TransactionSession for SeaOrmTx<'_, Db, true> {
                 .await
                 .map_err(exec_error)?;
             shared.depth -= 1;
+            Db::release_stale_savepoint(&mut shared.tx.conn)
+                .await
+                .map_err(exec_error)?;
         }
         Ok(())
     }

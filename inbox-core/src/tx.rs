@@ -11,6 +11,7 @@ use sqlx::pool::PoolConnection;
 
 use crate::database::Database;
 use crate::database::errors::ErrorClass;
+use crate::database::nested::Nested;
 use crate::driver;
 use crate::fault::{StatementFault, WatchedLoan};
 use crate::message::ConsumerName;
@@ -43,6 +44,7 @@ pub struct Tx<Db: Database> {
     pub(crate) conn: PoolConnection<Db>,
     /// The driver's transaction depth outside any savepoint.
     base_depth: usize,
+    pub(crate) nested: Nested,
     last_error: LastError,
     on_drop: OnDrop,
     pub(crate) outbox: Arc<HandlerOutbox>,
@@ -156,6 +158,7 @@ impl<Db: Database> Tx<Db> {
         Self {
             conn,
             base_depth: 1,
+            nested: Nested::default(),
             last_error: LastError::default(),
             on_drop,
             outbox: HandlerOutbox::new(target),
@@ -336,7 +339,20 @@ impl<Db: Database> WorkerTx<Db> {
     /// Clears what was recorded about the previous transaction.
     pub fn forget_transaction(&mut self) {
         self.0.last_error = LastError::default();
+        self.0.nested = Nested::default();
         self.0.outbox.forget_published();
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl WorkerTx<sqlx::Postgres> {
+    /// Returns `true` if an interrupted nested transaction may have made sqlx undo earlier writes.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if it has to ask the server, and that statement fails.
+    pub async fn has_interrupted_nested(&mut self) -> sqlx::Result<bool> {
+        self.0.nested.is_interrupted(&mut self.0.conn).await
     }
 }
 
@@ -412,13 +428,15 @@ impl<Db: Database> Savepoint<'_, Db> {
         driver::rollback::<Db>(&mut self.tx.conn).await?;
         self.tx.outbox.causes().rewind(self.published);
         self.open = false;
-        Ok(())
+        Db::release_stale_savepoint(&mut self.tx.conn).await
     }
 }
 
 impl<Db: Database> Drop for Savepoint<'_, Db> {
     fn drop(&mut self) {
         if self.open {
+            // A RELEASE cannot be queued, so this savepoint becomes stale.
+            self.tx.nested.next_mark(driver::depth::<Db>(&self.tx.conn));
             driver::start_rollback::<Db>(&mut self.tx.conn);
             self.tx.outbox.causes().rewind(self.published);
         }

@@ -3,6 +3,7 @@
 pub mod errors;
 #[cfg(feature = "mysql")]
 mod mysql;
+pub(crate) mod nested;
 pub(crate) mod outbox;
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -10,8 +11,10 @@ mod postgres;
 mod sqlite;
 
 use std::error::Error;
+use std::future::ready;
 
 use errors::ErrorClass;
+use nested::Nested;
 use outbox::OutboxRow;
 use sqlx::error::DatabaseError;
 
@@ -85,6 +88,21 @@ pub trait Backend: sqlx::Database {
             Some(schema) => format!("{}.{name}", Self::quoted(schema)),
             None => name,
         }
+    }
+
+    /// Releases the savepoint that the driver has just rolled back to, if it could do harm. See `nested.rs`.
+    fn release_stale_savepoint(
+        _conn: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        ready(Ok(()))
+    }
+
+    /// Makes sure that an interrupted `commit` of the nested transaction that has just begun loses no earlier writes.
+    fn guard_nested(
+        _conn: &mut Self::Connection,
+        _nested: &mut Nested,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        ready(Ok(()))
     }
 
     /// Inserts a row into the outbox and returns the number of rows inserted.

@@ -1,10 +1,12 @@
 //! [`Database`] for PostgreSQL.
 
-use sqlx::{AssertSqlSafe, PgConnection, Postgres};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres};
 
 use super::errors::{self, ErrorClass};
+use super::nested::Nested;
 use super::outbox::OutboxRow;
 use super::{Backend, Database};
+use crate::driver;
 
 impl Database for Postgres {}
 
@@ -26,6 +28,17 @@ impl Backend for Postgres {
             Some(text) => errors::inbox_table_error(text, Some(error)),
             None => error,
         }
+    }
+
+    /// Cancel safe, because the rollback has left the connection ready, so the first poll queues the statement.
+    async fn release_stale_savepoint(conn: &mut PgConnection) -> sqlx::Result<()> {
+        let savepoint = driver::begin_statement(driver::depth::<Self>(conn));
+        let release = format!("RELEASE {}", savepoint.as_str());
+        conn.execute(AssertSqlSafe(release)).await.map(drop)
+    }
+
+    async fn guard_nested(conn: &mut PgConnection, nested: &mut Nested) -> sqlx::Result<()> {
+        nested.guard(conn).await
     }
 
     async fn insert_outbox_row(conn: &mut PgConnection, row: &OutboxRow<'_>) -> sqlx::Result<u64> {

@@ -29,8 +29,8 @@ pub(crate) async fn set_modes(tx: &mut Tx<Postgres>, modes: Modes) -> Result<(),
 
 /// Rolls a savepoint back and releases it.
 ///
-/// [`Savepoint::rollback`] leaves it on the server, where it keeps a lock after the next write. Code that catches
-/// thousands of errors would fill the server's lock table.
+/// Unlike [`Savepoint::rollback`], this uses the executor of `Tx`, which then forgets the error that the driver has
+/// handled.
 pub(crate) async fn roll_back(mut savepoint: Savepoint<'_, Postgres>) -> Result<(), Failure> {
     let name = driver::begin_statement(driver::depth::<Postgres>(&savepoint).saturating_sub(1));
     let rollback = AssertSqlSafe(format!("ROLLBACK TO {}", name.as_str()));

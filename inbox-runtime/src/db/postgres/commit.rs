@@ -30,6 +30,11 @@ impl Committing for Postgres {
         if let Err(error) = backend.tx.conn().flush().await {
             return (fence_failed(error), None);
         }
+        match backend.tx.has_interrupted_nested().await {
+            Ok(false) => {}
+            Ok(true) => return (CommitOutcome::InterruptedNested, None),
+            Err(error) => return (fence_failed(error), None),
+        }
         backend.state.sent_commit = true;
         backend.state.set_interruptible(None);
 

@@ -42,6 +42,8 @@ pub enum CommitOutcome {
     OpenSavepoint,
     /// The driver has rolled back more savepoints than the handler created.
     SurplusRollback,
+    /// The driver may have rolled back to an older savepoint, because a nested transaction was interrupted.
+    InterruptedNested,
     /// The response belonged to a query that the handler left unread. Only the claim can show whether it committed.
     OutOfSync,
     /// The lease of a stored message was lost. Nothing was committed.

@@ -95,6 +95,10 @@ impl<'a> Fence<'a> {
                 "the handler returned Ok although a nested `begin` failed or was interrupted, for example by a \
                  timeout, which made sqlx roll back the handler's transaction; return that error",
             ),
+            CommitOutcome::InterruptedNested => Failure::bug(
+                "the handler returned Ok although a nested `commit` or `begin` was interrupted, for example by a \
+                 timeout, which can make sqlx roll back earlier writes; return an error after that timeout",
+            ),
             CommitOutcome::OutOfSync => Failure::bug(
                 "the handler left a statement half-read (such as a COPY), so the connection is out of sync; read it \
                  to the end",

@@ -96,7 +96,7 @@ on_each_database!(
         let call = id.as_str();
         if call == "release" {
             // This savepoint stays on the server, and has the same name as the next one.
-            tx.savepoint().await?.rollback().await?;
+            drop(tx.savepoint().await?);
         }
         (&mut **tx)
             .execute(insert(&format!("{call}: before")))
@@ -197,7 +197,7 @@ async fn a_message_whose_writes_may_have_escaped_behind_a_pooler_runs_again_only
 #[inbox_handler(consumer = "billing", max_attempts = 1)]
 async fn ignore_errors(_order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
     // This savepoint stays on the server, and has the same name as the next one.
-    tx.savepoint().await?.rollback().await?;
+    drop(tx.savepoint().await?);
     tx.execute(insert("m-1")).await?;
     drop(tx.execute("SELECT 1 / 0").await);
     drop(tx.savepoint().await);
