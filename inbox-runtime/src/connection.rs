@@ -7,6 +7,7 @@ pub(crate) use crate::db::ConnectionGuard;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::driver;
+use sqlx::pool::PoolOptions;
 use sqlx::{Connection as _, Database, Pool};
 
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase};
@@ -110,6 +111,23 @@ impl<Db: InboxDatabase> Checkout<Db> {
 /// `max_lifetime` only on returned connections, and does not expose their age.
 pub(crate) fn release_at<Db: Database>(pool: &Pool<Db>) -> Option<Instant> {
     Instant::now().checked_add(pool.options().get_max_lifetime()? / 10)
+}
+
+/// Returns a new pool of this size, with the other options of `pool`, including its hooks.
+pub(crate) fn pool_like<Db: Database>(pool: &Pool<Db>, connections: u32) -> Pool<Db> {
+    let address = || Clone::clone(&*pool.connect_options());
+    // sqlx panics unless a pool is as fair as its parent.
+    let sized = |options: PoolOptions<Db>| {
+        options
+            .min_connections(0)
+            .max_connections(connections)
+            .__fair(true)
+    };
+    // The pools of `#[sqlx::test]` share 20 connections through a parent pool, on which tests could deadlock.
+    let parent = sized(PoolOptions::new()).connect_lazy_with(address());
+    sized(pool.options().clone())
+        .parent(parent)
+        .connect_lazy_with(address())
 }
 
 /// Returns `true` if a request for another connection would have to wait.

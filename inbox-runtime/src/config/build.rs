@@ -14,7 +14,7 @@ use super::checks;
 use super::values::{Config, identifies_for};
 use crate::db::{InboxDatabase, InspectOptions, Inspection, SessionConfig, Severity};
 use crate::inbox::Inbox;
-use crate::maintenance::{inspect, migrate_tables};
+use crate::maintenance::{has_hooks, inspect, migrate_tables};
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
 use crate::records::{NotRegistered, check_broker, record_broker, recorded_namespace};
@@ -98,6 +98,8 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                 config.settings.listen_notify,
             );
             let session_config = session_config.with_fault(config.fault.clone());
+            let has_hooks = has_hooks(&config.pool, session_config.statements()).await;
+            let session_config = session_config.with_hooks(has_hooks);
             assemble(config, session_config, clock, inspected)
         }
         _ => None,

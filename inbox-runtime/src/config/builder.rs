@@ -34,7 +34,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
     /// Your application can keep using the pool. Steps and [`process`](Self::process) share the workers' connections,
     /// and take at most half of those beyond this minimum, rounded up. One of these is reserved for steps, which
     /// otherwise wait for a handler's transaction to end. A connection returns to the pool when it has been idle for
-    /// 5 seconds, or after a tenth of the pool's `max_lifetime`.
+    /// 5 seconds, or after a tenth of the pool's `max_lifetime`. If the pool's `after_release` or `before_acquire`
+    /// runs SQL, it returns after each message.
     ///
     /// Handlers see the settings from the pool's `after_connect`, and returned connections keep them. As with any use
     /// of the pool, a handler's own changes to its session stay on the connection. See

@@ -6,6 +6,8 @@
 //! Idle sessions are not tested before use. When a task loses a session, the idle ones may be dead too, so they all
 //! return to the pool, which closes those that cannot be reset.
 //!
+//! If the pool has hooks, no session is kept. Each returns to the pool with its slot, so that the hooks run.
+//!
 //! A task takes its [`Permit`](super::Permit) before its slot, and never waits for a permit while it has a slot.
 
 use std::pin::pin;
@@ -133,7 +135,9 @@ impl<Db: InboxDatabase> Sessions<Db> {
 
     /// Returns `true` if a slot and its session may be kept for another message.
     pub(crate) fn may_keep(&self, slot: &Slot<'_>) -> bool {
-        self.waiting.is_empty() && slot.release_at.is_none_or(|at| at > Instant::now())
+        !self.config.has_hooks()
+            && self.waiting.is_empty()
+            && slot.release_at.is_none_or(|at| at > Instant::now())
     }
 
     /// Takes the idle session that was used last, so that the others can expire.
@@ -178,12 +182,12 @@ impl<Db: InboxDatabase> Sessions<Db> {
             pause.after_write();
         }
         match (session, self.idle.upgrade()) {
-            (Some(session), Some(idle)) => idle.stack().push(Idle {
+            (Some(session), Some(idle)) if !self.config.has_hooks() => idle.stack().push(Idle {
                 session,
                 since: Instant::now(),
                 release_at: slot.release_at,
             }),
-            (Some(session), None) => return_to_pool(&self.tasks, session),
+            (Some(session), _) => return_to_pool(&self.tasks, session),
             (None, Some(idle)) if slot.has_taken_session => idle.return_all(),
             (None, _) => {}
         }

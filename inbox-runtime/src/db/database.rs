@@ -149,6 +149,10 @@ pub(crate) trait Storage:
         ready(Ok(()))
     }
 
+    /// Returns `true` if a pool of one connection runs SQL on it between two checkouts, or replaces it. Nothing else
+    /// may use the pool.
+    fn touches_connection(pool: &Pool<Self>) -> impl Future<Output = sqlx::Result<bool>> + Send;
+
     /// Returns `true` if the server forwards statements to other nodes, which can fail separately.
     fn has_nodes(_statements: &Self::Statements) -> bool {
         false

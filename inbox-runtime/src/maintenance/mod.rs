@@ -1,5 +1,6 @@
 //! Looks after the tables: migrations, the startup inspection, the purge, partitions, and the nodes of a cluster.
 
+mod hooks;
 mod inspect;
 mod migrate;
 pub(crate) mod nodes;
@@ -8,6 +9,7 @@ pub(crate) mod purge;
 pub(crate) mod sweep;
 pub(crate) mod turn;
 
+pub(crate) use hooks::has_hooks;
 pub(crate) use inspect::inspect;
 #[cfg(not(test))]
 pub(crate) use migrate::migrate_boxed;

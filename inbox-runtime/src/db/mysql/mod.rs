@@ -25,9 +25,10 @@ mod stored;
 
 use inbox_core::__internal::errors::mysql as errors;
 use inbox_core::schema::Tables;
-use sqlx::{MySql, MySqlConnection};
+use sqlx::{MySql, MySqlConnection, MySqlPool};
 
 use crate::db::database::{InboxDatabase, Storage};
+use crate::db::startup::hooks::counts_more;
 use crate::db::startup::inspect::{InspectOptions, Inspection};
 use crate::db::startup::migrate::MigrationError;
 
@@ -66,6 +67,11 @@ impl Storage for MySql {
         options: &InspectOptions,
     ) -> sqlx::Result<Inspection<Self>> {
         inspect::inspect(conn, tables, options).await
+    }
+
+    /// This counts statements, but not the pool's ping.
+    async fn touches_connection(pool: &MySqlPool) -> sqlx::Result<bool> {
+        counts_more(pool, "SHOW SESSION STATUS LIKE 'Questions'").await
     }
 
     fn is_known_rollback(error: &sqlx::Error) -> bool {

@@ -46,6 +46,7 @@ use self::citus::{nodes, objects};
 use super::values::blocking_session::BlockingSession;
 use crate::db::database::{Backend, InboxDatabase, Storage};
 use crate::db::driver::begin::Begin;
+use crate::db::startup::hooks::counts_more;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
 use crate::db::startup::migrate::MigrationError;
 use crate::db::tables::steps::{StepState, StepWrite};
@@ -104,6 +105,14 @@ impl Storage for Postgres {
 
     async fn check_pooler(pool: &PgPool, is_expected: bool) -> sqlx::Result<()> {
         pooler::check(pool, is_expected).await
+    }
+
+    /// A session numbers its transactions, and the pool's ping begins none. A new session continues the numbers of an
+    /// earlier one, so this includes the process.
+    async fn touches_connection(pool: &PgPool) -> sqlx::Result<bool> {
+        let count = "SELECT pid, ((pid::bigint << 32) + split_part(virtualtransaction, '/', 2)::bigint)::text \
+                     FROM pg_locks WHERE pid = pg_backend_pid() LIMIT 1";
+        counts_more(pool, count).await
     }
 
     fn has_nodes(statements: &dialect::Statements) -> bool {

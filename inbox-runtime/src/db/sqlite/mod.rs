@@ -9,12 +9,16 @@ mod schema;
 mod session;
 mod stored;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use inbox_core::__internal::Isolation;
 use inbox_core::__internal::errors::sqlite as errors;
 use inbox_core::schema::Tables;
-use sqlx::{Connection as _, Sqlite, SqliteConnection};
+use sqlx::{Connection as _, Sqlite, SqliteConnection, SqlitePool};
 
 use crate::db::database::{InboxDatabase, Storage};
+use crate::db::driver::guard::ConnectionGuard;
 use crate::db::startup::inspect::{InspectOptions, Inspection};
 use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 
@@ -62,6 +66,24 @@ impl Storage for Sqlite {
         options: &InspectOptions,
     ) -> sqlx::Result<Inspection<Self>> {
         inspect::inspect(conn, tables, options).await
+    }
+
+    /// Every statement calls the progress handler, and closing the connection drops it.
+    async fn touches_connection(pool: &SqlitePool) -> sqlx::Result<bool> {
+        let has_run = Arc::new(AtomicBool::new(false));
+        let (mut conn, flag) = (ConnectionGuard::acquire(pool).await?, Arc::clone(&has_run));
+        conn.conn
+            .lock_handle()
+            .await?
+            .set_progress_handler(1, move || {
+                flag.store(true, Ordering::Release);
+                true
+            });
+        conn.done();
+        let conn = ConnectionGuard::acquire(pool).await?;
+        let is_touched = has_run.load(Ordering::Acquire) || Arc::strong_count(&has_run) == 1;
+        conn.done();
+        Ok(is_touched)
     }
 
     fn is_known_rollback(error: &sqlx::Error) -> bool {

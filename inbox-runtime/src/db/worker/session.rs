@@ -47,6 +47,7 @@ pub struct SessionConfig<Db: InboxDatabase> {
     statements: Arc<Db::Statements>,
     target: Arc<Target>,
     fault: Option<Arc<StatementFault>>,
+    has_hooks: bool,
     /// The server to which the pool's address no longer leads.
     former_primary: AtomicI64,
     has_stalled_commit: AtomicBool,
@@ -62,6 +63,7 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
             statements,
             target,
             fault: None,
+            has_hooks: false,
             former_primary: AtomicI64::new(Server::NONE.0),
             has_stalled_commit: AtomicBool::new(false),
             replaced_at: Mutex::default(),
@@ -93,6 +95,16 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
     pub(crate) fn with_fault(mut self, fault: Option<Arc<StatementFault>>) -> Self {
         self.fault = fault;
         self
+    }
+
+    pub(crate) const fn with_hooks(mut self, has_hooks: bool) -> Self {
+        self.has_hooks = has_hooks;
+        self
+    }
+
+    /// Returns `true` if the pool's hooks must run between messages.
+    pub(crate) const fn has_hooks(&self) -> bool {
+        self.has_hooks
     }
 
     pub(crate) fn statements(&self) -> &Db::Statements {

@@ -20,9 +20,10 @@ use tracing::Dispatch;
 use tracing::dispatcher::{set_default, with_default};
 
 use super::message::TestOutcome;
-use super::setup::{Setup, pool_like, runtime};
+use super::setup::{CONNECTIONS, Setup, runtime};
 use super::tripwire::Tripwire;
 use crate::brokers::memory::MemoryBroker;
+use crate::connection::pool_like;
 use crate::context::Context;
 use crate::db::{DeadLetterReason, Due, InboxDatabase, Received, TestRows};
 use crate::dispatch::Dispatcher;
@@ -78,7 +79,7 @@ impl Drop for ThreadGuard {
 impl<Db: InboxDatabase> Process<Db> {
     pub(super) async fn start(setup: &Setup<'_, Db>, broker: MemoryBroker) -> Self {
         let (tripwire, fault) = (Arc::<Tripwire>::default(), Arc::<StatementFault>::default());
-        let builder = (setup.configure)(Inbox::builder(pool_like(&setup.pool)));
+        let builder = (setup.configure)(Inbox::builder(pool_like(&setup.pool, CONNECTIONS)));
         let real_sources = builder.real_sources();
         let (builder, tables) = builder.for_test(&setup.prefix, &broker, Arc::clone(&fault));
         setup.tables.get_or_init(|| tables);

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use inbox_core::schema::Tables;
 use sqlx::Pool;
-use sqlx::pool::PoolOptions;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::config::builder::InboxBuilder;
+use crate::connection::pool_like;
 use crate::db::{InboxDatabase, TestRows};
 
 /// More than any test needs. Connections are opened on demand.
-const CONNECTIONS: u32 = 1000;
+pub(super) const CONNECTIONS: u32 = 1000;
 
 /// The timeout for dropping the tables. The test may still hold a lock on them.
 const DROP_LIMIT: Duration = Duration::from_secs(5);
@@ -44,17 +44,6 @@ impl<'a, Db: InboxDatabase> Setup<'a, Db> {
     }
 }
 
-/// Returns a new pool with the same options as `pool`.
-pub(super) fn pool_like<Db: InboxDatabase>(pool: &Pool<Db>) -> Pool<Db> {
-    let address = || Clone::clone(&*pool.connect_options());
-    let large = |options: PoolOptions<Db>| options.min_connections(0).max_connections(CONNECTIONS);
-    // The pools of `#[sqlx::test]` share 20 connections through a parent pool, on which tests could deadlock.
-    let parent = large(PoolOptions::new()).connect_lazy_with(address());
-    large(pool.options().clone())
-        .parent(parent)
-        .connect_lazy_with(address())
-}
-
 pub(super) fn runtime() -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.unwrap_or_else(|error| panic!("the test inbox's runtime cannot be started: {error}"))
@@ -66,7 +55,7 @@ impl<Db: InboxDatabase> Drop for Setup<'_, Db> {
             return;
         };
         let dropping = async {
-            let pool = pool_like(pool);
+            let pool = pool_like(pool, CONNECTIONS);
             let dropping =
                 async { TestRows::<Db>::drop_tables(&mut *pool.acquire().await?, tables).await };
             let _ = tokio::time::timeout(DROP_LIMIT, dropping).await;
