@@ -26,7 +26,7 @@ pub use crate::outgoing::{
     Cause, Published, RunningCall, Target, check_without_tenant, default_created_at,
 };
 pub use crate::publish::{MAX_DESTINATION_BYTES, application_writes};
-pub use crate::tx::{WorkerTx, unwatched, watch_loan};
+pub use crate::tx::{WorkerTx, loan_defaults, unwatched, watch_loan};
 
 /// Changes the driver's transaction depth.
 pub mod driver {

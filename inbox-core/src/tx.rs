@@ -48,6 +48,8 @@ pub struct Tx<Db: Database> {
     last_error: LastError,
     on_drop: OnDrop,
     pub(crate) outbox: Arc<HandlerOutbox>,
+    /// The time zone and the date style of a direct connection, once a loan has read them.
+    loan_defaults: Option<[String; 2]>,
     /// Set only in tests.
     fault: Option<Arc<StatementFault>>,
 }
@@ -162,6 +164,7 @@ impl<Db: Database> Tx<Db> {
             last_error: LastError::default(),
             on_drop,
             outbox: HandlerOutbox::new(target),
+            loan_defaults: None,
             fault: None,
         }
     }
@@ -240,6 +243,11 @@ impl<Db: Database> fmt::Debug for Tx<Db> {
 /// Returns the connection for a loan's own housekeeping, which the test kit must not attribute to the handler.
 pub fn unwatched<Db: Database>(tx: &mut Tx<Db>) -> &mut Db::Connection {
     &mut tx.conn
+}
+
+/// Returns the place where loans keep the server's defaults, for as long as the inbox keeps this connection.
+pub const fn loan_defaults<Db: Database>(tx: &mut Tx<Db>) -> &mut Option<[String; 2]> {
+    &mut tx.loan_defaults
 }
 
 /// Tells the test kit that a loan is open, until the result is dropped. Returns `None` outside the kit.

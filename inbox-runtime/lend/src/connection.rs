@@ -142,8 +142,8 @@ impl Connection {
 
     fn start(&mut self, startup: Startup) {
         self.settings = DriverSettings {
-            sets_utc: startup.parameters.contains_key("TimeZone"),
-            sets_date_style: startup.parameters.contains_key("DateStyle"),
+            uses_server_zone: !startup.parameters.contains_key("TimeZone"),
+            uses_server_style: !startup.parameters.contains_key("DateStyle"),
         };
         let mut parameters = startup.parameters.into_iter();
         let refused = parameters.find(|(name, value)| !is_harmless(name, value));
@@ -250,7 +250,8 @@ impl Connection {
                 return Err(Failure::Refused(lasting_setting(&sql)));
             }
             Command::Setup(_) | Command::Reset => {
-                self.settings.sets_utc |= matches!(&command, Command::Setup(sql) if sql == SET_UTC);
+                self.settings.uses_server_zone &=
+                    !matches!(&command, Command::Setup(sql) if sql == SET_UTC);
                 self.complete("SET");
                 return Ok(None);
             }

@@ -1,25 +1,24 @@
-//! Warns if a direct connection would have another time zone, date style or isolation level than the loan.
+//! Gives lent code the time zone and the date style of a direct connection.
 //!
-//! sqlx puts its sessions in UTC, and the inbox chooses the isolation level. A cast to `date` can therefore give
-//! another day in a loan. This is only a warning, because most code does not depend on these settings.
+//! sqlx replaces both when it connects, but some drivers get the server's defaults. A cast to `date` could therefore
+//! give another day in a loan. The loan sets those defaults for such a driver, and restores sqlx's for the handler. It
+//! leaves a setting alone that the pool or the handler has changed.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::iter::zip;
+use std::sync::Once;
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+use inbox_core::__internal::{loan_defaults, unwatched};
+use inbox_core::Tx;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres, Row as _};
 
-use crate::command::LEVELS;
+/// The settings, with the values that sqlx gives them.
+const SETTINGS: [(&str, &str); 2] = [("TimeZone", "UTC"), ("DateStyle", "ISO, MDY")];
 
-/// A zone has several names, so this also reads its offsets throughout a year.
-const READ: &str = "
-    SELECT current_setting('TimeZone') AS zone, current_setting('DateStyle') AS style,
-        current_setting('transaction_isolation') AS isolation,
-        current_setting('default_transaction_isolation') AS default_isolation,
-        string_agg(to_char(now() + n * interval '720 hours', 'OF'), ' ' ORDER BY n) AS offsets
-    FROM generate_series(0, 11) AS n";
+/// A valid zone that no server has.
+const UNKNOWN_ZONE: &str = "UNKNOWN0";
 
-/// Applies the defaults that sqlx's startup parameters have replaced, from the lowest priority to the highest.
-/// Only a privileged role can see those in the server's files.
+/// Applies the defaults that sqlx's startup parameters have replaced. Only a privileged role can see those in the
+/// server's files.
 const APPLY: &str = "DO $$ BEGIN
     IF has_table_privilege('pg_file_settings', 'SELECT')
         AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')
@@ -35,81 +34,103 @@ const APPLY: &str = "DO $$ BEGIN
     ORDER BY setrole <> 0, setdatabase <> 0;
 END $$";
 
+const READ: &str = "SELECT current_setting('TimeZone'), current_setting('DateStyle'), current_setting('log_timezone')";
+
 const UNDO: &str = "ROLLBACK TO inbox_defaults; RELEASE inbox_defaults";
 
-/// The settings that a driver chooses when it connects, so that the server's defaults do not apply to it.
-#[derive(Clone, Copy, Default)]
+const REPLACE: &str = "SELECT set_config($1, $3, true) WHERE current_setting($1) = $2";
+
+/// The settings that a driver leaves to the server when it connects. The default describes sqlx.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DriverSettings {
-    pub(crate) sets_utc: bool,
-    pub(crate) sets_date_style: bool,
+    pub(crate) uses_server_zone: bool,
+    pub(crate) uses_server_style: bool,
 }
 
-impl DriverSettings {
-    /// Logs the differences, unless this process has already done so for a driver with the same settings.
-    pub(crate) async fn check_once(self, conn: &mut PgConnection) {
-        static CHECKED: [AtomicBool; 4] = [const { AtomicBool::new(false) }; 4];
-        let checked = &CHECKED[usize::from(self.sets_utc) + 2 * usize::from(self.sets_date_style)];
-        if checked.load(Relaxed) {
-            return;
-        }
-        let rows = conn.fetch_all(AssertSqlSafe(self.sql())).await;
-        // The transaction was unusable already. The driver's statement reports that, and a later loan checks again.
-        if rows.is_err() && conn.execute(UNDO).await.is_err() {
-            return;
-        }
-        if !checked.swap(true, Relaxed)
-            && let Err(error) = rows.and_then(|rows| warn(&rows))
-        {
-            tracing::warn!(
-                %error,
-                "cannot read the server's defaults; check that lent code does not rely on its time zone, date style or \
-                 isolation level"
-            );
-        }
-    }
+/// The state of the settings in a lent transaction.
+#[derive(Default)]
+pub(crate) struct Defaults {
+    /// The driver that had the last turn.
+    driver: DriverSettings,
+    /// Which of the [`SETTINGS`] the loan has changed.
+    pub(crate) is_changed: [bool; 2],
+}
 
-    /// Returns one text, so that the server undoes the settings even if the loan is dropped halfway.
-    fn sql(self) -> String {
-        let mut sql = format!("SAVEPOINT inbox_defaults; {READ}; {APPLY};");
-        if self.sets_utc {
-            sql += "SET LOCAL TimeZone = 'UTC';";
+impl Defaults {
+    /// Gives the transaction the settings of `driver`. The driver's own transaction must not be open, because its
+    /// rollback would undo them.
+    pub(crate) async fn switch_to(
+        &mut self,
+        driver: DriverSettings,
+        tx: &mut Tx<Postgres>,
+    ) -> sqlx::Result<()> {
+        if driver == self.driver {
+            return Ok(());
         }
-        if self.sets_date_style {
-            sql += "SET LOCAL DateStyle = 'ISO, MDY';";
+        // Like a direct connection, a session keeps the defaults that it has found.
+        let values = match loan_defaults(tx).clone() {
+            Some(values) => values,
+            None => read(unwatched(tx), driver).await?,
+        };
+        *loan_defaults(tx) = Some(values.clone());
+        let wanted = [driver.uses_server_zone, driver.uses_server_style];
+        let states = zip(wanted, &mut self.is_changed);
+        for (((name, own), server), (is_wanted, is_changed)) in zip(SETTINGS, values).zip(states) {
+            if is_wanted == *is_changed || own == server {
+                continue;
+            }
+            let (from, to) = if is_wanted {
+                (own, &*server)
+            } else {
+                (&*server, own)
+            };
+            // In case this future is dropped.
+            *is_changed = true;
+            let replace = sqlx::query(REPLACE).bind(name).bind(from).bind(to);
+            *is_changed = replace.fetch_optional(unwatched(tx)).await?.is_some() && is_wanted;
         }
-        format!("{sql} {READ}; {UNDO}")
+        self.driver = driver;
+        Ok(())
     }
 }
 
-fn warn(rows: &[PgRow]) -> sqlx::Result<()> {
-    let [lent, direct] = rows else {
-        return Err(sqlx::Error::RowNotFound);
-    };
-    let both =
-        |column| sqlx::Result::<(&str, &str)>::Ok((lent.try_get(column)?, direct.try_get(column)?));
-    for (setting, value, effect) in [
-        ("TimeZone", "zone", "offsets"),
-        ("DateStyle", "style", "style"),
-    ] {
-        let ((lent, direct), effects) = (both(value)?, both(effect)?);
-        if effects.0 != effects.1 {
-            tracing::warn!(
-                "lent code runs with {setting} '{lent}', but its own connection would have '{direct}'; if it relies on \
-                 that, run `SET LOCAL {setting} = '{direct}'` on `tx` before the loan"
-            );
-        }
-    }
-    let (lent, direct) = (
-        lent.try_get("isolation")?,
-        direct.try_get("default_isolation")?,
+/// Returns the values of the [`SETTINGS`] on a connection that sets neither.
+async fn read(conn: &mut PgConnection, driver: DriverSettings) -> sqlx::Result<[String; 2]> {
+    static WARNED: Once = Once::new();
+    let [own_zone, own_style] = SETTINGS.map(|(_, value)| value.to_owned());
+    // One text, so that the server undoes the settings even if the loan is dropped halfway.
+    let sql = format!(
+        "SAVEPOINT inbox_defaults; SET LOCAL TimeZone = '{UNKNOWN_ZONE}'; SET LOCAL DateStyle = '{own_style}'; \
+         {APPLY}; {READ}; {UNDO}"
     );
-    let rank = |level: &str| LEVELS.iter().position(|known| *known == level);
-    // A higher level is the handler's own choice, and takes nothing away.
-    if rank(lent) < rank(direct) {
-        tracing::warn!(
-            "lent code runs at {lent}, but its own connection would default to {direct}; if it relies on that, add \
-             `isolation = \"{direct}\"` to every handler that lends its transaction"
-        );
+    let row = match conn.fetch_one(AssertSqlSafe(sql)).await {
+        Ok(row) => row,
+        // The transaction was unusable already.
+        Err(error) if conn.execute(UNDO).await.is_err() => return Err(error),
+        Err(error) => {
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    %error,
+                    "cannot read the server's defaults; check that lent code does not rely on its time zone or date \
+                     style"
+                );
+            });
+            return Ok([own_zone, own_style]);
+        }
+    };
+    // initdb writes the system's zone to both settings, and every role can read the one for the log.
+    let is_known = row.try_get::<&str, _>(0)? != UNKNOWN_ZONE;
+    let zone: String = row.try_get(if is_known { 0 } else { 2 })?;
+    if matches!(&*zone, "UTC" | "Etc/UTC" | "GMT") {
+        return Ok([own_zone, row.try_get(1)?]);
     }
-    Ok(())
+    if !is_known && driver.uses_server_zone {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                "this role cannot read the server's time zone, so lent code runs in that of its log, '{zone}'; state \
+                 the zone with `ALTER ROLE CURRENT_USER SET timezone = '..'`"
+            );
+        });
+    }
+    Ok([zone, row.try_get(1)?])
 }

@@ -14,7 +14,7 @@
 // - `connection` keeps the protocol's state, and answers whatever does not need the transaction.
 // - `command` recognizes the few statements that must not reach the server as they are.
 // - `loan` lets the connections take turns, and runs their transactions in a `savepoint`.
-// - `defaults` warns once if a direct connection would have other settings.
+// - `defaults` gives each driver the time zone and the date style of a direct connection.
 // - `prepare` and `forward` run a statement through the handler's `Tx`, and pass its rows on.
 // - `failure` reports errors to the driver, and chooses the one that `lend` returns.
 
@@ -43,8 +43,8 @@ use crate::socket::Listener;
 ///
 /// Open a connection or a pool inside `work`, and drop it before `work` returns. The URL is valid for this call only.
 /// If `work` returns `Ok`, this waits until all connections have closed, so a spawned task that holds one can finish.
-/// Statements run one at a time, with the role and the settings of the inbox's pool, so normally in UTC. The first
-/// loan of a process logs a warning if the driver would have had another time zone, date style or isolation level.
+/// Statements run one at a time, with the role and the settings of the inbox's pool. They have the time zone and the
+/// date style that the driver would get on its own connection, unless the pool or the handler has changed those.
 ///
 /// The connections are served by the task that calls this function, so `work` must not block. Call a synchronous driver
 /// with `spawn_blocking`. Otherwise it waits forever, and not even the handler's timeout ends that.
@@ -88,8 +88,9 @@ use crate::socket::Listener;
 /// # Cancel safety
 ///
 /// If the future is dropped, the connections are closed, and a transaction that the driver has open is rolled back.
-/// Other statements keep their effect on `tx`. If the drop interrupts a statement that then fails, or the driver's
-/// `COMMIT` or `ROLLBACK`, the inbox rolls `tx` back and counts a failed attempt.
+/// Other statements keep their effect on `tx`, which also keeps the driver's time zone and date style until it ends. If
+/// the drop interrupts a statement that then fails, or the driver's `COMMIT` or `ROLLBACK`, the inbox rolls `tx` back
+/// and counts a failed attempt.
 ///
 /// # Examples
 ///
@@ -127,7 +128,9 @@ where
         Ok(result)
     };
     // Nothing is spawned, so nothing can use the transaction once this future is gone.
-    let (result, ()) = tokio::try_join!(working, loan.serve(listener))?;
+    let ended = tokio::try_join!(working, loan.serve(listener));
+    loan.restore_settings().await;
+    let (result, ()) = ended?;
     match result {
         Ok(value) => loan.failure().map_or(Ok(value), Err),
         Err(error) => Err(loan.explain(error).await),

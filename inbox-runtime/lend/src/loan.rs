@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::command::Modes;
 use crate::connection::{Connection, Forward, Request};
+use crate::defaults::{Defaults, DriverSettings};
 use crate::failure::{Failure, Failures, IDLE_LIMIT, LINGER_LIMIT, outage};
 use crate::forward;
 use crate::prepare::Prepared;
@@ -39,6 +40,8 @@ const MAX_CACHED_BYTES: usize = 16 << 10;
 
 pub(crate) struct Loan<'t> {
     tx: tokio::sync::Mutex<&'t mut Tx<Postgres>>,
+    /// Locked after `tx`.
+    defaults: tokio::sync::Mutex<Defaults>,
     server_version: u32,
     /// Since when the connection that holds the transaction has been waiting for its driver.
     idle_since: Mutex<Option<Instant>>,
@@ -60,6 +63,7 @@ impl<'t> Loan<'t> {
             server_version: tx.server_version_num().unwrap_or_default(),
             watched: watch_loan(tx),
             tx: tokio::sync::Mutex::new(tx),
+            defaults: tokio::sync::Mutex::default(),
             idle_since: Mutex::default(),
             failures: Mutex::default(),
             unused: Mutex::default(),
@@ -150,6 +154,29 @@ impl<'t> Loan<'t> {
         })
     }
 
+    /// Gives the handler its own settings back. Call this once [`serve`](Self::serve) has ended.
+    pub(crate) fn restore_settings(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut tx = self.tx.lock().await;
+            // After an error, only a rollback can follow, which restores them too.
+            let _ = self.switch_to(DriverSettings::default(), &mut tx).await;
+        })
+    }
+
+    async fn switch_to(
+        &self,
+        driver: DriverSettings,
+        tx: &mut Tx<Postgres>,
+    ) -> Result<(), Failure> {
+        if lock(&self.failures).is_aborted {
+            return Ok(());
+        }
+        let switched = self.defaults.lock().await.switch_to(driver, tx).await;
+        switched
+            .map_err(Failure::from)
+            .inspect_err(|failure| lock(&self.failures).record_outside_transaction(failure))
+    }
+
     async fn clear_cache(&self) {
         // If the connection is lost, the next statement reports that.
         let _ = unwatched(*self.tx.lock().await)
@@ -180,8 +207,10 @@ impl<'t> Loan<'t> {
         }
     }
 
+    /// Waits for the transaction, and gives it the driver's settings.
     async fn wait_for_turn(
         &self,
+        driver: DriverSettings,
     ) -> Result<tokio::sync::MutexGuard<'_, &'t mut Tx<Postgres>>, Failure> {
         let deadlock = async {
             let mut since = Instant::now();
@@ -194,12 +223,14 @@ impl<'t> Loan<'t> {
                 };
             }
         };
-        tokio::select! {
+        let mut tx = tokio::select! {
             biased;
-            () = self.ended.cancelled() => Err(Failure::Ended),
-            tx = self.tx.lock() => Ok(tx),
-            () = deadlock => Err(Failure::Deadlock),
-        }
+            () = self.ended.cancelled() => return Err(Failure::Ended),
+            tx = self.tx.lock() => tx,
+            () = deadlock => return Err(Failure::Deadlock),
+        };
+        self.switch_to(driver, &mut tx).await?;
+        Ok(tx)
     }
 
     async fn outside_transaction(
@@ -209,13 +240,13 @@ impl<'t> Loan<'t> {
     ) -> Result<(), Failure> {
         match request {
             Request::Forward(request) => {
-                let mut tx = self.wait_for_turn().await?;
+                let mut tx = self.wait_for_turn(conn.settings).await?;
                 let result = self.forward(&mut tx, conn, request).await;
                 result
                     .inspect_err(|failure| lock(&self.failures).record_outside_transaction(failure))
             }
             Request::Begin(modes) => {
-                let mut tx = self.wait_for_turn().await?;
+                let mut tx = self.wait_for_turn(conn.settings).await?;
                 // This ends a driver's loop of retries.
                 if let Some(failure) = lock(&self.failures).own() {
                     return Err(Failure::refused(format_args!(
@@ -315,10 +346,13 @@ impl<'t> Loan<'t> {
         conn: &mut Connection,
         request: Forward,
     ) -> Result<(), Failure> {
-        // Only now has the driver finished its setup, and connecting still needs no round trip.
-        conn.settings.check_once(unwatched(tx)).await;
         match request {
-            Forward::Prepare(parse) => {
+            Forward::Prepare(mut parse) => {
+                // A cached statement keeps the dates that its literals had under the settings of its first use.
+                let is_changed = self.defaults.lock().await.is_changed;
+                if is_changed.contains(&true) {
+                    parse.query += &format!("\n-- {is_changed:?}");
+                }
                 self.has_large_statement
                     .fetch_or(parse.query.len() > MAX_CACHED_BYTES, Relaxed);
                 let prepared = Prepared::new(tx, parse.query, &parse.type_oids).await?;

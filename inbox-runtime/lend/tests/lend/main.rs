@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error must fail the test.
 
+mod defaults;
 mod errors;
 mod features;
 mod kit;
