@@ -20,6 +20,7 @@ use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::erase::{Erasable, ErasableRow, IS_NOT_ERASED};
 use crate::db::tables::reports::Report;
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
+use crate::db::tables::ticks::{and_is_none_of, last_ticks};
 use crate::db::values::letter_status::IS_CLOSED_LETTER;
 use crate::db::values::status::MessageStatus::Done;
 use crate::db::values::status::OutboxStatus;
@@ -48,6 +49,8 @@ pub(crate) struct Expiry {
     pub(crate) margin: Duration,
     /// Whether the owner has partitions of such rows, which expire too.
     pub(crate) has_partitions: bool,
+    /// A condition that leaves out the last tick of each schedule. It is empty, or begins with `AND`.
+    pub(in crate::db) without_last_ticks: String,
 }
 
 impl Expiry {
@@ -86,7 +89,7 @@ impl Expiry {
         };
         match self.rows {
             PurgeTarget::Replayed => format!("{is_owned} AND {IS_NOT_ERASED}"),
-            _ => is_owned,
+            _ => is_owned + &self.without_last_ticks,
         }
     }
 }
@@ -98,7 +101,10 @@ pub(crate) async fn read_expiries<Db: Dialect>(
 ) -> sqlx::Result<Vec<Expiry>> {
     use PurgeTarget::{Attempts, Claims, Discarded, Replayed, Sent, Steps, Stored};
     let TableNames {
-        consumers, relay, ..
+        consumers,
+        relay,
+        processed,
+        ..
     } = Db::table_names(statements);
     let is_in_force = format!(
         "retention_reset_at IS NULL OR retention_reset_at < {}",
@@ -114,9 +120,16 @@ pub(crate) async fn read_expiries<Db: Dialect>(
     for row in all_rows::<Db>(conn, select).await? {
         for rows in [Claims, Discarded, Attempts, Stored, Replayed, Sent, Steps] {
             if let Some(retention) = row.optional_seconds(rows.retention_column())? {
+                let consumer = row.optional_text("consumer_name")?;
+                let ticks = match (rows, &consumer) {
+                    (Claims, Some(name)) => {
+                        last_ticks::<Db>(conn, processed, name, &row.text("id_rules")?).await?
+                    }
+                    _ => Vec::new(),
+                };
                 all.push(Expiry {
                     rows,
-                    consumer: row.optional_text("consumer_name")?,
+                    consumer,
                     retention,
                     margin: match rows {
                         Claims | Discarded => claim_margin(&row.text("id_rules")?),
@@ -124,6 +137,7 @@ pub(crate) async fn read_expiries<Db: Dialect>(
                     },
                     has_partitions: rows == Claims
                         && row.optional_time("partitioned_from_micros")?.is_some(),
+                    without_last_ticks: and_is_none_of::<Db>(&ticks),
                 });
             }
         }

@@ -13,8 +13,10 @@ use crate::db::driver::query::{Query, one_row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
+use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::outbox::OutboxSize;
 use crate::db::tables::reports::ReportRows;
+use crate::db::tables::ticks::{and_is_none_of, last_ticks};
 
 const MAX_COUNT: u64 = OutboxSize::MAX_COUNT;
 
@@ -219,7 +221,8 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
 
     /// Returns `true` if no table has a message that was sent at `time`, although its consumer has an older claim.
     ///
-    /// That claim shows that the consumer already existed, and that the purge has not reached `time`.
+    /// That claim shows that the consumer already existed, and that the purge has not reached `time`. The last
+    /// tick of another schedule does not, because the purge keeps it.
     pub(crate) async fn is_missed(
         &mut self,
         key: ClaimKey<'_>,
@@ -229,6 +232,7 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
             messages,
             dead_letters,
             processed,
+            partitioned,
             ..
         } = self.tables;
         for table in [messages, dead_letters] {
@@ -237,12 +241,30 @@ impl<'c, Db: Storage> StatisticsRows<'c, Db> {
                 return Ok(false);
             }
         }
-        let older = Query::<Db>::new(format!(
-            "SELECT 1 FROM {processed} WHERE consumer_name = $1 AND received_at < {} ORDER BY received_at LIMIT 1",
-            time_literal::<Db>(time),
-        ));
-        let older = older.id(key.consumer).uncached();
         let claim = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
-        Ok(claim.is_none() && older.optional(self.conn).await?.is_some())
+        if claim.is_some() {
+            return Ok(false);
+        }
+        let mut records = ConsumerRows::<Db>::new(self.conn, self.statements);
+        let record = records.get(key.consumer).await?;
+        let mut others =
+            last_ticks::<Db>(self.conn, processed, key.consumer, &record.id_rules).await?;
+        others.retain(|tick| !key.message_id.encoded().starts_with(&tick.prefix));
+        let mut searches = vec![(processed, "received_at", and_is_none_of::<Db>(&others))];
+        if record.partitioned_from.is_some() {
+            searches.push((partitioned, "created_at", String::new()));
+        }
+        for (table, column, condition) in searches {
+            let older = Query::<Db>::new(format!(
+                "SELECT 1 FROM {table} WHERE consumer_name = $1 AND {column} < {time} AND received_at < {time}\
+                 {condition} ORDER BY {column} LIMIT 1",
+                time = time_literal::<Db>(time),
+            ));
+            let older = older.id(key.consumer).uncached();
+            if older.optional(self.conn).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

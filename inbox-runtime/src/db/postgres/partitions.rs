@@ -34,6 +34,7 @@ use crate::db::operations::retention::Expiry;
 use crate::db::startup::inspect::Finding;
 use crate::db::tables::consumers::{ConsumerRow, ConsumerRows};
 use crate::db::tables::partitions::{Coverage, Partition, missing, period_start};
+use crate::db::tables::ticks::last_ticks;
 use crate::db::values::periods::Periods;
 use crate::db::values::status::IS_NOT_OVER;
 use crate::db::values::status::MessageStatus::Pending;
@@ -53,6 +54,10 @@ const READER_WAIT: Duration = Duration::from_secs(2);
 
 /// A partition with fewer rows is searched quickly enough without an index.
 const MIN_INDEXED_ROWS: u64 = 1_000;
+
+/// The columns that a claim keeps when it leaves its partition, apart from `received_at`.
+const COLUMNS: &str =
+    "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, rerun";
 
 /// A partition as the catalog shows it.
 struct Table {
@@ -286,6 +291,7 @@ impl Partitioning for Postgres {
                         move_needed_claims(names, consumer, &name, &table.period),
                     )
                     .await?;
+                    move_last_ticks(&mut tx, names, &record, &name).await?;
                     run::<Self>(&mut tx, format!("DROP TABLE {name}")).await?;
                     ConsumerRows::<Self>::new(&mut tx, statements)
                         .partition_from(consumer, table.period.end)
@@ -507,8 +513,6 @@ pub(super) fn move_needed_claims(
     partition: &str,
     period: &Range<SystemTime>,
 ) -> String {
-    const COLUMNS: &str =
-        "message_id, consumer_name, message_type, correlation_id, payload_hash, claim_nonce, rerun";
     let TableNames {
         processed,
         dead_letters,
@@ -539,6 +543,29 @@ pub(super) fn move_needed_claims(
              WHERE (message_id, created_at) IN ({needed}) ON CONFLICT DO NOTHING"
         ),
     }
+}
+
+/// Copies each schedule's last tick from a detached partition to the unpartitioned table.
+async fn move_last_ticks(
+    conn: &mut PgConnection,
+    names: &TableNames,
+    record: &ConsumerRow,
+    partition: &str,
+) -> sqlx::Result<()> {
+    let (column, value) = match &names.tenant {
+        Some(tenant) => ("tenant, ", format!("{tenant}(message_id), ")),
+        None => ("", String::new()),
+    };
+    for tick in last_ticks::<Postgres>(conn, partition, &record.name, &record.id_rules).await? {
+        let insert = format!(
+            "INSERT INTO {} ({column}{COLUMNS}, received_at) SELECT {value}{COLUMNS}, received_at FROM {partition} \
+             WHERE message_id = {} ON CONFLICT DO NOTHING",
+            names.processed,
+            text(&*tick.id),
+        );
+        run::<Postgres>(conn, insert).await?;
+    }
+    Ok(())
 }
 
 /// Returns the start of the names of a consumer's partitions, which must never change. The hash makes it unique, and

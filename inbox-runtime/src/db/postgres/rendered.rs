@@ -66,6 +66,7 @@ fn statements() -> Vec<(&'static str, String)> {
             retention: Duration::ZERO,
             margin: Duration::ZERO,
             has_partitions: false,
+            without_last_ticks: String::new(),
         };
         let batch = PurgeBatch {
             expiry,

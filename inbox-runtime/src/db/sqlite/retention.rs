@@ -140,6 +140,7 @@ mod tests {
                 retention: Duration::ZERO,
                 margin: Duration::ZERO,
                 has_partitions: false,
+                without_last_ticks: String::new(),
             };
             let batch = PurgeBatch {
                 expiry: &expiry,

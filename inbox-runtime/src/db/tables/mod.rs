@@ -19,3 +19,4 @@ pub(super) mod reports;
 pub(super) mod standbys;
 pub(super) mod steps;
 pub(super) mod stored;
+pub(super) mod ticks;

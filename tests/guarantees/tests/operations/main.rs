@@ -23,6 +23,8 @@ mod created_at;
 mod cut_off;
 mod dead_letter_store;
 #[cfg(feature = "servers")]
+mod duplicates;
+#[cfg(feature = "servers")]
 mod durability;
 #[cfg(feature = "servers")]
 mod frozen;

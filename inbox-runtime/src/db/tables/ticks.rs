@@ -1,0 +1,64 @@
+//! Finds the claim of each schedule's last tick, which the purge keeps. Without it, a schedule whose ticks are further
+//! apart than the retention would look new, and a missed tick would raise no alert.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
+use crate::db::driver::dialect::{Dialect, list};
+use crate::db::driver::query::Query;
+
+/// The last tick of one schedule that a consumer has processed.
+pub(in crate::db) struct LastTick {
+    /// The start of all the schedule's ids.
+    pub(in crate::db) prefix: String,
+    pub(in crate::db) id: String,
+}
+
+/// Returns the last tick in `table` of each schedule in a consumer's recorded `id_rules`.
+pub(in crate::db) async fn last_ticks<Db: Dialect>(
+    conn: &mut Db::Connection,
+    table: &str,
+    consumer: &str,
+    id_rules: &str,
+) -> sqlx::Result<Vec<LastTick>> {
+    let mut ticks = Vec::new();
+    for prefix in prefixes(id_rules) {
+        // A colon sorts after every digit. With `=`, SQLite would read all of the consumer's claims and sort them.
+        let end = format!("{prefix}:");
+        let select = Query::<Db>::new(format!(
+            "SELECT message_id FROM {table} WHERE message_id > $1 AND message_id < $2 AND NOT (consumer_name <> $3) \
+             ORDER BY message_id DESC LIMIT 2"
+        ));
+        let select = select.uncached().id(&*prefix).id(&*end).id(consumer);
+        let rows = select.all(conn).await?;
+        let ids: sqlx::Result<Vec<_>> = rows.iter().map(|row| row.text(0)).collect();
+        // `02:00Z` sorts after `02:00:30Z`.
+        let last = ids?
+            .into_iter()
+            .max_by(|one, other| one.trim_end_matches('Z').cmp(other.trim_end_matches('Z')));
+        ticks.extend(last.map(|id| LastTick { prefix, id }));
+    }
+    Ok(ticks)
+}
+
+/// Returns a condition that leaves out these ticks, beginning with `AND`, or nothing if there are none.
+pub(in crate::db) fn and_is_none_of<Db: Dialect>(ticks: &[LastTick]) -> String {
+    if ticks.is_empty() {
+        return String::new();
+    }
+    let ids = list(ticks, |tick| Db::text_literal(&tick.id));
+    format!(" AND message_id NOT IN ({ids})")
+}
+
+fn prefixes(id_rules: &str) -> BTreeSet<String> {
+    let items: Vec<Value> = serde_json::from_str(id_rules).unwrap_or_default();
+    let prefix = |rule: &Value| {
+        let schedule = rule.get("id")?.as_str()?.strip_prefix("tick:")?;
+        Some(match rule.get("scope").and_then(Value::as_str) {
+            Some(scope) => format!("{scope}/{schedule}@"),
+            None => format!("{schedule}@"),
+        })
+    };
+    items.iter().filter_map(prefix).collect()
+}
