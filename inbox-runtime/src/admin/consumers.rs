@@ -185,7 +185,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         self.audited(action, work, |()| "done".to_owned()).await
     }
 
-    /// Lets a consumer start with changed [id rules](crate::guide::operating#consumer-records).
+    /// Lets a consumer start with changed [id rules](crate::guide::operating#consumer-records), or under
+    /// [another name](crate::guide::production#renaming-a-consumer). For a rename, `consumer` is the old name.
     ///
     /// **A message that was processed under the old rules is applied again if it is redelivered.**
     ///

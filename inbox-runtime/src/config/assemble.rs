@@ -50,8 +50,12 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let session_limits = config.session_limits();
     let consumers = config.consumers();
     let (has_relay, has_publisher) = (config.has_relay(), !config.publishers.is_empty());
+    let entries = config.specs().flat_map(|spec| {
+        let entries = config.routing_entries(&spec).into_iter();
+        entries.map(move |entry| (spec, entry))
+    });
     let records = ConsumerRecords::new(
-        config.routing_table(),
+        entries.collect(),
         &config.settings.retention,
         &config.durability.required(),
         has_publisher,

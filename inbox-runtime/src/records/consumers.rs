@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
-use inbox_core::__internal::ErrorClass;
+use inbox_core::__internal::{ErrorClass, HandlerSpec};
 use indexmap::IndexMap;
 
 use super::id_rules::{IdChange, Rules};
 use super::relay::DeclaredRelay;
-use super::usage::replace_unused;
+use super::renames::Signature;
+use super::usage::{of_predecessor, replace_unused};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::Context;
 use crate::db::{
@@ -36,6 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 struct Declared {
     id_rules: Rules,
+    signatures: BTreeSet<Signature>,
     retention: RecordedRetention,
     standbys: Standbys,
     /// Whether the handlers have `created_at`.
@@ -45,7 +47,8 @@ struct Declared {
 
 /// The reason why a process may not start.
 pub(crate) enum NotRegistered {
-    IdsChanged(Vec<IdChange>),
+    /// Each text ends with the command that accepts the changed id rules or the renamed consumer.
+    IdsChanged(Vec<String>),
     /// These consumers are partitioned, but their handlers have no `created_at`.
     Untimed(Vec<String>),
     Database(sqlx::Error),
@@ -66,14 +69,14 @@ pub(crate) struct ConsumerRecords {
 
 impl ConsumerRecords {
     pub(crate) fn new(
-        table: BTreeSet<RoutingEntry>,
+        handlers: Vec<(HandlerSpec, RoutingEntry)>,
         retention: &Retention,
         standbys: &Standbys,
         has_publisher: bool,
     ) -> Self {
         let whole_seconds = |time: Duration| Some(Duration::from_secs(time.as_secs()));
         let mut all = BTreeMap::<_, Declared>::new();
-        for entry in table {
+        for (spec, entry) in handlers {
             let declared = all.entry(entry.subscription.consumer.clone()).or_default();
             // A process that only works on stored messages has not checked its retention against any source.
             if entry.id_rule.is_some() {
@@ -84,6 +87,7 @@ impl ConsumerRecords {
                     .partitions
                     .filter(|_| declared.has_created_at)
                     .map(Partitions::period);
+                declared.signatures.extend(Signature::new(&spec, &entry));
                 declared.id_rules.insert(entry);
             }
         }
@@ -109,11 +113,16 @@ impl ConsumerRecords {
     ) -> Result<Vec<ConsumerRow>, NotRegistered> {
         let mut rows = cx.consumer_records().await?;
         self.check_created_at(&rows)?;
+        let renames = self.renames(cx, &rows).boxed().await;
+        if !renames.is_empty() {
+            return Err(NotRegistered::IdsChanged(renames));
+        }
         let changed = Vec::from_iter(self.id_changes(&rows).map(|(row, rules, _)| (row, rules)));
         if !changed.is_empty() {
             let refused = replace_unused(cx, &changed).boxed().await;
             if !refused.is_empty() {
-                return Err(NotRegistered::IdsChanged(refused));
+                let texts = refused.iter().map(ToString::to_string);
+                return Err(NotRegistered::IdsChanged(texts.collect()));
             }
             rows = cx.consumer_records().await?;
         }
@@ -130,7 +139,7 @@ impl ConsumerRecords {
         }
         // Another process may have recorded other rules in the meantime.
         self.check_created_at(&rows)?;
-        let unwritten = Vec::from_iter(self.id_changes(&rows).map(|(.., change)| change));
+        let unwritten = Vec::from_iter(self.id_changes(&rows).map(|(.., it)| it.to_string()));
         if !unwritten.is_empty() {
             return Err(NotRegistered::IdsChanged(unwritten));
         }
@@ -149,6 +158,39 @@ impl ConsumerRecords {
         // The existing partitions may last for days, and the refresh tries again.
         let _ = self.create_partitions(cx, &rows).await;
         Ok(rows)
+    }
+
+    /// Describes each new consumer that has a handler of a recorded one that is in use, and that this process lacks.
+    async fn renames<Db: InboxDatabase>(
+        &self,
+        cx: &Context<Db>,
+        rows: &[ConsumerRow],
+    ) -> Vec<String> {
+        let absent = Vec::from_iter(
+            rows.iter()
+                .filter(|row| !self.by_name.contains_key(&row.name)),
+        );
+        let mut refused = Vec::new();
+        for (name, declared) in &self.by_name {
+            let (record, rules) = (
+                rows.iter().find(|row| row.name == *name),
+                &declared.id_rules,
+            );
+            let is_new = record.is_none_or(ConsumerRow::has_no_id_rules);
+            if !is_new || absent.iter().any(|old| old.has_accepted(rules)) {
+                continue;
+            }
+            for old in &absent {
+                if let Some(mut rename) = old.rename_to(name, &declared.signatures, rules)
+                    && let Some(usage) = of_predecessor(cx, old, rules).await
+                {
+                    rename.usage = usage;
+                    refused.push(rename.to_string());
+                    break;
+                }
+            }
+        }
+        refused
     }
 
     fn check_created_at(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
@@ -358,6 +400,9 @@ impl Declared {
             merged.standbys = Some(merged.standbys.unwrap_or_default().union(&self.standbys));
         }
         merged.add_id_rules(&self.id_rules);
+        if row.id_change(&self.id_rules).is_none() {
+            merged.add_signatures(&self.signatures);
+        }
         merged
     }
 }

@@ -1,7 +1,8 @@
 //! Decides whether a consumer's id rules may start, given the rules that are recorded for it.
 //!
-//! The record is a JSON array. It holds each rule that has started, and the fingerprint of each change that was
-//! accepted. Items and fields from a later version are preserved, and a rule with such a field is another rule.
+//! The record is a JSON array. It holds each rule that has started, the fingerprint of each change that was accepted,
+//! and the handlers that `renames.rs` compares. Items and fields from a later version are preserved, and a rule with
+//! such a field is another rule.
 //!
 //! An operator's acceptance keeps the old rules, so that a rollback can start. Rules that were never used are replaced
 //! instead, as `usage.rs` decides.
@@ -142,22 +143,22 @@ impl ConsumerRow {
         }
     }
 
-    fn items(&self) -> Option<Vec<Value>> {
+    pub(super) fn items(&self) -> Option<Vec<Value>> {
         serde_json::from_str(&self.id_rules).ok()
     }
 
-    fn append(&mut self, item: Value) {
+    pub(super) fn append(&mut self, item: Value) {
         let mut items = self.items().unwrap_or_default();
         items.push(item);
         self.id_rules = Value::Array(items).to_string();
     }
 }
 
-fn acceptance(fingerprint: &str) -> Value {
+pub(super) fn acceptance(fingerprint: &str) -> Value {
     json!({ "accepted": fingerprint })
 }
 
-fn fingerprint(rules: &Rules) -> String {
+pub(super) fn fingerprint(rules: &Rules) -> String {
     let lines = String::from_iter(rules.iter().map(|rule| format!("{rule}\n")));
     let digest = Sha256::digest(lines);
     let bytes = digest.iter().take(FINGERPRINT_DIGITS / 2);

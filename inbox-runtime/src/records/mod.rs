@@ -5,6 +5,7 @@ mod consumers;
 mod id_rules;
 mod namespace;
 mod relay;
+mod renames;
 mod usage;
 
 pub(crate) use consumers::{ConsumerRecords, NotRegistered};

@@ -8,7 +8,7 @@ use inbox_core::__internal::with_causes;
 use serde::{Deserialize, Serialize};
 
 use super::id_rules::{IdChange, Rules, Usage};
-use crate::connection::{STATEMENT_LIMIT, with_timeout};
+use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Report, ReportRows, Timestamped};
 use crate::reports::documents::ProcessReport;
@@ -63,12 +63,30 @@ pub(super) async fn replace_unused<Db: InboxDatabase>(
     let refused = with_timeout(limit, "checking the id rules", replacing).await;
     refused.unwrap_or_else(|error| {
         let changes = changed.iter().filter_map(|(row, it)| row.id_change(it));
-        let failed = || Usage::Unknown(format!("the check failed: {}", with_causes(&error)));
-        changes.map(|change| change.because(failed())).collect()
+        changes
+            .map(|change| change.because(failed(&error)))
+            .collect()
     })
 }
 
-/// Returns why the rules of a locked `row` may not be replaced, or `None` if they may.
+/// Returns why a new consumer with these rules may not take the place of `old`, or `None` if it may.
+pub(super) async fn of_predecessor<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    old: &ConsumerRow,
+    configured: &Rules,
+) -> Option<Usage> {
+    let reading = read(&cx.pool, cx.session_config.statements(), |conn, _| {
+        Box::pin(usage(cx, conn, old, old, configured))
+    });
+    let found = with_timeout(STATEMENT_LIMIT, "checking the id rules", reading).await;
+    found.unwrap_or_else(|error| Some(failed(&error)))
+}
+
+fn failed(error: &sqlx::Error) -> Usage {
+    Usage::Unknown(format!("the check failed: {}", with_causes(error)))
+}
+
+/// Returns why the rules of `row` may not be replaced, or `None` if they may.
 async fn usage<Db: InboxDatabase>(
     cx: &Context<Db>,
     conn: &mut Db::Connection,
