@@ -60,6 +60,7 @@ pub(super) enum Action {
         consumer: String,
         fingerprint: String,
     },
+    ReleaseClaims(String),
     ResetRetention(String),
     ResetOutboxRetention,
     ResetDurability(String),
@@ -226,6 +227,9 @@ impl Action {
             Self::AcceptBroker(name) => {
                 format!("let relays send any message in the outbox to `{name}`")
             }
+            Self::ReleaseClaims(name) => format!(
+                "let the purge delete the held claims of `{name}`, which applies waiting duplicates if it runs again"
+            ),
             Self::ResetRetention(name) => format!(
                 "reset the retention of `{name}`, so that the purge deletes rows that only a stopped version would keep"
             ),
@@ -355,6 +359,9 @@ impl Action {
                 admin.accept_ids(consumer, fingerprint).await?.into(),
                 "accepted",
             ),
+            Self::ReleaseClaims(name) => {
+                total(admin.release_claims(name).await?.into(), "released")
+            }
             Self::ResetRetention(name) => admin
                 .reset_retention(name)
                 .await

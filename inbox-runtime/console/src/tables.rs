@@ -219,10 +219,15 @@ pub(super) fn consumer_records(records: &[inbox_runtime::admin::ConsumerRecord])
             ("waits for", record.standbys.as_ref().into()),
             ("paused at", record.paused_at.map_or(Empty, Time)),
             ("paused by", record.paused_by.as_ref().into()),
+            (
+                "claims held since",
+                record.claims_held_since.map_or(Empty, Time),
+            ),
         ]
     });
     Table::new("Consumers", "No inbox has started on these tables.", rows)
         .without_empty("waits for")
+        .without_empty("claims held since")
 }
 
 pub(super) fn subscriptions(status: &Status, consumer: &ConsumerStatus) -> Table {

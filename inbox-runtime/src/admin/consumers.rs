@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{Admin, AdminError, CanChange, Role};
 use crate::connection::read_consumers;
-use crate::db::{ConsumerRow, InboxDatabase};
+use crate::db::{ConsumerRow, ConsumerRows, Holds, InboxDatabase, ReportRows};
 use crate::records::FINGERPRINT_DIGITS;
 use crate::settings::RoutingEntry;
 
@@ -52,12 +52,17 @@ pub struct ConsumerRecord {
     pub paused_at: Option<SystemTime>,
     /// The operator who paused the consumer.
     pub paused_by: Option<String>,
+    /// The start of the pause or stop because of which the purge [holds](Admin::release_claims) the consumer's claims,
+    /// or `None` if they expire as usual.
+    #[serde(with = "crate::serde_time")]
+    pub claims_held_since: Option<SystemTime>,
 }
 
 impl ConsumerRecord {
-    fn new(row: ConsumerRow) -> Self {
+    fn new(row: ConsumerRow, holds: &Holds, now: SystemTime) -> Self {
         let entries = row.routing_entries().unwrap_or_default();
         Self {
+            claims_held_since: holds.since(&row, now),
             name: row.name,
             id_rules: entries.iter().map(ToString::to_string).collect(),
             has_tenants: entries.iter().any(RoutingEntry::has_tenant),
@@ -79,8 +84,16 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     ///
     /// Returns an error if the query fails.
     pub async fn consumers(&self) -> Result<Vec<ConsumerRecord>, AdminError> {
-        let rows = self.consumer_rows().await?.into_iter();
-        Ok(rows.map(ConsumerRecord::new).collect())
+        let reading = self.read(|conn, statements| {
+            Box::pin(async move {
+                let rows = ConsumerRows::<Db>::new(conn, *statements).all().await?;
+                let holds: Holds = ReportRows::<Db>::new(conn, *statements).latest().await?;
+                Ok((rows, holds, Db::now(conn).await?))
+            })
+        });
+        let (rows, holds, now) = reading.await?;
+        let record = |row| ConsumerRecord::new(row, &holds, now);
+        Ok(rows.into_iter().map(record).collect())
     }
 
     pub(super) async fn consumer_rows(&self) -> Result<Vec<ConsumerRow>, AdminError> {
@@ -143,11 +156,61 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         let work = async {
             self.check_consumer(consumer).await?;
             self.write("the consumer", |session, _| {
-                Box::pin(async move { session.consumers().resume(consumer).await })
+                Box::pin(async move {
+                    let record = session.consumers().locked(consumer).await?;
+                    if record.paused_at.is_some() {
+                        let mut reports = session.reports();
+                        reports
+                            .change_holds(|holds, now| holds.resume(&record, now))
+                            .await?;
+                    }
+                    session.consumers().resume(consumer).await
+                })
             })
             .await
         };
         let action = format!("resume consumer `{consumer}`");
+        self.audited(action, work, summary).await
+    }
+
+    /// Lets the purge delete the expired claims of a retired consumer. Returns `false` if they were not held.
+    ///
+    /// During a pause or a long stop, duplicates wait at the broker. The purge therefore
+    /// [holds](crate::guide::retention#pauses-and-long-stops) the claims that had not expired at its start, until the
+    /// consumer has caught up. A retired consumer never does. **If it runs again after this call, it applies the
+    /// duplicates of purged messages again.** A later pause or stop begins a new hold.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`AdminError::ConsumerNotFound`] if no inbox has run this consumer, or an error if a statement fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// admin.as_operator("ada").release_claims("billing").await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn release_claims(&self, consumer: &str) -> Result<bool, AdminError>
+    where
+        R: CanChange,
+    {
+        let work = async {
+            self.check_consumer(consumer).await?;
+            self.write("the consumer", |session, _| {
+                Box::pin(async move {
+                    let record = session.consumers().locked(consumer).await?;
+                    let mut reports = session.reports();
+                    reports
+                        .change_holds(|holds, now| holds.release(&record, now))
+                        .await
+                })
+            })
+            .await
+        };
+        let action = format!("release the claims of consumer `{consumer}`");
         self.audited(action, work, summary).await
     }
 
@@ -315,7 +378,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     }
 
     pub(super) async fn check_consumer(&self, name: &str) -> Result<(), AdminError> {
-        if self.consumers().await?.iter().any(|one| one.name == name) {
+        if self
+            .consumer_rows()
+            .await?
+            .iter()
+            .any(|one| one.name == name)
+        {
             return Ok(());
         }
         let name = name.to_owned();

@@ -89,6 +89,7 @@ async fn change_all<Db: InboxDatabase>(
     admin.purge(filter, drop).await?;
     admin.reset_durability(text).await?;
     admin.reset_retention(text).await?;
+    admin.release_claims(text).await?;
     admin.resume(text).await?;
     admin.start_partitioning(text).await?;
 

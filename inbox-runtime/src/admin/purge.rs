@@ -73,7 +73,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Deletes expired rows, and returns how many were deleted.
     ///
     /// Each consumer's rows expire after its own recorded retention, and rows of a consumer without one are kept. So
-    /// are rows that an open dead letter or a waiting message needs. `progress` is called between batches.
+    /// are rows that an open dead letter or a waiting message needs, and [held](Self::release_claims) claims.
+    /// `progress` is called between batches.
     ///
     /// This runs even if an inbox has just purged, and examines every row that earlier runs have kept.
     ///
@@ -186,7 +187,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         let clock = Clock::new(Duration::ZERO);
         clock.record(self.now().await?);
         let with_cutoff = |expiry: Expiry| {
-            let cutoff = clock.cutoff(expiry.retention);
+            let cutoff = expiry.limit(clock.cutoff(expiry.retention));
             (expiry, cutoff)
         };
         Ok(expiries.into_iter().map(with_cutoff).collect())

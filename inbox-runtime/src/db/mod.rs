@@ -86,6 +86,7 @@ pub(crate) use tables::consumers::{ConsumerRow, ConsumerRows, RecordedRetention}
 pub(crate) use tables::dead_letters::DeadLetterRows;
 pub(crate) use tables::erase::Erasable;
 pub use tables::filter::{DeadLetterState, Filter};
+pub(crate) use tables::holds::{CatchUp, Holds};
 pub(crate) use tables::namespace::{create_namespace, read_namespace};
 pub(crate) use tables::outbox::{
     DueFilter, OutboxKind, OutboxMessage, OutboxPoll, OutboxPosition, OutboxRows, PublishOutcome,

@@ -113,7 +113,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         let names = Vec::from_iter(plan.expired.iter().map(Expiry::name));
         plan.bookmarks.retain(|name, _| names.contains(name));
         for (expiry, key) in plan.expired.iter().zip(names) {
-            let cutoff = cx.clock.cutoff(expiry.retention);
+            let cutoff = expiry.limit(cx.clock.cutoff(expiry.retention));
             let bookmark = plan.bookmarks.get(&key).cloned();
             let mut sweep = Sweep::new(expiry.clone(), self.policy, bookmark);
             loop {
@@ -138,7 +138,7 @@ impl<Db: InboxDatabase> Purge<Db> {
             self.save(&name, &plan.bookmarks).await?;
         }
         for expiry in plan.partitioned.iter().filter(|_| may_drop) {
-            let cutoff = cx.clock.cutoff(expiry.retention);
+            let cutoff = expiry.limit(cx.clock.cutoff(expiry.retention));
             self.unless_stopped(partitions::drop_and_index(
                 &cx.pool, statements, expiry, cutoff,
             ))
@@ -174,7 +174,7 @@ impl<Db: InboxDatabase> Purge<Db> {
         let mut conn = self.connection(tries).await?;
         let purging = with_timeout(BATCH_LIMIT, "the purge", async {
             self.cx.clock.record(Db::now(&mut conn.conn).await?);
-            let batch = sweep.batch(self.cx.clock.cutoff(expiry.retention));
+            let batch = sweep.batch(expiry.limit(self.cx.clock.cutoff(expiry.retention)));
             Db::purge(&mut conn.conn, self.cx.session_config.statements(), &batch).await
         });
         purging.await.inspect(|_| conn.done())

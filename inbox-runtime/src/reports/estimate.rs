@@ -8,7 +8,7 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use super::documents::{Limits, elapsed};
-use crate::db::{OutboxSize, Report};
+use crate::db::{CatchUp, OutboxSize, Report};
 use crate::observe::BacklogStats;
 
 #[cfg(test)]
@@ -108,6 +108,17 @@ impl Load {
 
     pub(crate) const fn is_partial(&self) -> bool {
         self.unknown > 0 || self.is_capped
+    }
+
+    /// Returns what this load says about the messages that have waited through a pause or a stop.
+    pub(super) fn catch_up(&self) -> CatchUp {
+        match self.limits {
+            _ if self.is_excessive() => CatchUp::Behind,
+            _ if self.is_partial() => CatchUp::Unclear,
+            Some(limits) if self.known == 0 => CatchUp::Empty(limits.window),
+            Some(limits) if self.is_normal() => CatchUp::Drained(limits.window),
+            _ => CatchUp::Unclear,
+        }
     }
 
     /// Returns how long this load may last without an alert, or `None` if it may last forever.

@@ -59,12 +59,11 @@ impl<'r> Fleet<'r> {
         let queues = group(readers(reports, now));
         for (key, queue) in &queues {
             let backlog = queue.backlog(now);
+            let is_stopped = !queue.running().any(Reader::is_receiving);
             for name in queue.consumers() {
-                consumers
-                    .entry(name)
-                    .or_default()
-                    .sources
-                    .insert(key.clone(), backlog);
+                let consumer = consumers.entry(name).or_default();
+                consumer.sources.insert(key.clone(), backlog);
+                consumer.has_stopped_source |= is_stopped;
             }
         }
         Self { queues, consumers }
@@ -82,6 +81,8 @@ pub(crate) struct Consumer<'r> {
     pub(crate) last_messages: IndexMap<&'r str, Option<SystemTime>>,
     /// Whether any report has the consumer. Otherwise its sources are unknown.
     is_reported: bool,
+    /// Whether one of its queues has no process that receives from it.
+    has_stopped_source: bool,
 }
 
 impl Consumer<'_> {
@@ -101,6 +102,13 @@ impl Consumer<'_> {
             limits.filter(|_| !is_paused),
         )
         .with_running(self.stored.running)
+    }
+
+    /// Returns `true` if messages reach the consumer, whose name is `name`, from all its sources.
+    pub(super) fn is_receiving(&self, name: &str) -> bool {
+        // A process that only works on stored messages lists no subscriptions.
+        let mut subscriptions = self.running.iter().flat_map(|(it, _)| &it.subscriptions);
+        !self.has_stopped_source && subscriptions.any(|(it, _)| it.consumer == name)
     }
 
     /// Returns the mean number of its workers that were busy during the last window.
@@ -245,7 +253,7 @@ impl<'r> Reader<'r> {
         own.any(|it| it.held.oldest >= NORMAL_WAIT)
     }
 
-    fn is_idle(&self) -> bool {
+    fn is_receiving(&self) -> bool {
         use AlertKind::{BreakerOpen, Paused, SourceHeld};
         let report = &self.row.report;
         let is_inline = |name: &str| self.inline_consumers().any(|it| it == name);
@@ -254,10 +262,15 @@ impl<'r> Reader<'r> {
                 && (it.subject.source.as_deref() == Some(self.name)
                     || it.subject.consumer.as_deref().is_some_and(is_inline))
         });
+        self.is_up() && !is_stopped
+    }
+
+    fn is_idle(&self) -> bool {
+        let report = &self.row.report;
         // The busy workers may be another source's, or a slow sibling's.
         let is_working =
             self.own.unsettled > 0 && report.consumers.values().any(|it| it.utilization >= IDLE);
-        self.is_up() && !is_stopped && !is_working
+        self.is_receiving() && !is_working
     }
 }
 

@@ -1,7 +1,7 @@
 //! The task that reports this process's status to operators, and takes turns at counting rows, merging the reports
 //! and measuring the tables.
 //!
-//! Processing does not depend on it. If it fails or is dropped, only statistics are missing.
+//! Processing does not depend on it. If it fails or is dropped, statistics are missing, and claims are kept longer.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::pin;
@@ -24,8 +24,8 @@ use super::verdict::{Facts, Verdict};
 use crate::connection::{Checkout, read, with_timeout};
 use crate::context::{Context, is_busy, is_outage};
 use crate::db::{
-    FailureText, InboxDatabase, Report, ReportRows, RowCounts, StatisticsRows, Subscriptions,
-    read_expiries,
+    ConsumerRows, FailureText, Holds, InboxDatabase, Report, ReportRows, RowCounts, StatisticsRows,
+    Subscriptions, read_expiries,
 };
 use crate::log_limit::log_limited;
 use crate::maintenance::turn::{Turn, take_turn, write_reports};
@@ -257,7 +257,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         take_turn::<Checkpoint, Db>(&self.cx, "", time).await
     }
 
-    /// Counts the unfinished rows, and updates the history, the trends and the verdict.
+    /// Counts the unfinished rows, and updates the history, the trends, the verdict and the holds.
     async fn merge_reports(&self) -> sqlx::Result<()> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let begun = Instant::now();
@@ -269,26 +269,39 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 let reports = rows.all::<ProcessReport>(u32::MAX).await?;
                 let tables = rows.all::<TablesReport>(1).await?.pop();
                 let counts = RowCounts::count::<Db>(conn, *statements).await?;
-                Ok((stored, trends, reports, tables, counts))
+                let holds = ReportRows::<Db>::new(conn, *statements)
+                    .all::<Holds>(1)
+                    .await?
+                    .pop();
+                let records = ConsumerRows::<Db>::new(conn, *statements).all().await?;
+                Ok((stored, trends, reports, tables, counts, holds, records))
             })
         });
-        let (stored, mut earlier, mut reports, tables, mut counts) = reading.await?;
+        let (stored, mut earlier, mut reports, tables, mut counts, holds, records) =
+            reading.await?;
         let (now, cost) = (counts.counted_at, begun.elapsed());
         let (version, checkpoint) = stored.map(|it| (it.written_at, it.report)).unzip();
         let mut checkpoint = checkpoint.unwrap_or_default();
 
         let (ended, mut trends) = (checkpoint.merge(&reports), Trends::new());
         reports.retain(|it| it.age(now) < ProcessReport::LIFETIME);
-        let mut paused = BTreeSet::new();
+        let (mut paused, mut progress) = (BTreeSet::new(), IndexMap::new());
         for (name, consumer) in Fleet::new(&reports, &counts.backlogs, now).consumers {
             let is_paused = consumer.has_alert(name, AlertKind::Paused);
             paused.extend(is_paused.then(|| name.to_owned()));
             let load = consumer.load(is_paused);
+            if consumer.is_receiving(name) {
+                progress.insert(name, load.catch_up());
+            }
             checkpoint.record_backlog(name, load.backlog());
             let mut trend = earlier.swap_remove(name).unwrap_or_default();
             trend.observe(now, load);
             trends.insert(name.to_owned(), trend);
         }
+        let (held_at, held) = holds.map(|it| (it.written_at, it.report)).unzip();
+        let held = held.unwrap_or_default();
+        let mut holds = held.clone();
+        holds.observe(&records, now, &progress);
         let verdict = Verdict::new(&Facts {
             now,
             reports: &reports,
@@ -321,6 +334,9 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 rows.put("", &counts, next_in).await?;
                 rows.put("", &trends, next_in).await?;
                 rows.put("", &verdict, next_in).await?;
+                if holds != held {
+                    rows.put_holds(&holds, held_at).await?;
+                }
                 rows.put_if_unchanged("", &checkpoint, next_in, version)
                     .await?;
                 if !ended.is_empty() {

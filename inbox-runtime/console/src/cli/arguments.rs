@@ -166,7 +166,7 @@ pub(super) enum CliCommand {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Consumers {
-    /// List each consumer's retention, watermark, id rules and pause state
+    /// List each consumer's retention, watermark, id rules, pause state and hold on its claims
     List,
     /// Show a consumer's alerts, speed, last error, sources and recent history
     Show { consumer: String },
@@ -182,6 +182,8 @@ pub(super) enum Consumers {
         /// The fingerprint of the new rules, from the service's startup error
         fingerprint: String,
     },
+    /// Let the purge delete the claims that it holds for a retired consumer
+    ReleaseClaims { consumer: String },
     /// Shorten a consumer's recorded retention to the longest one among its running processes
     ResetRetention { consumer: String },
     /// Reduce a consumer's recorded standbys to those that its running processes require

@@ -362,6 +362,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 consumer,
                 fingerprint,
             },
+            CliCommand::Consumers(Consumers::ReleaseClaims { consumer }) => {
+                Action::ReleaseClaims(consumer)
+            }
             CliCommand::Consumers(Consumers::ResetRetention { consumer }) => {
                 Action::ResetRetention(consumer)
             }

@@ -137,6 +137,7 @@ mod slow {
              consumers pause billing
              consumers resume billing
              consumers close-breaker billing
+             consumers release-claims billing
              consumers reset-retention billing
              consumers reset-durability billing"
         );

@@ -7,7 +7,7 @@
 //! - The watermark is read after the claim. A claim that won because of a purge therefore sees that purge's watermark.
 //! - An identified row is never late. It was checked when it was written, and the purge has kept its claim since then.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__internal::MAX_CREATED_AHEAD;
 use indexmap::IndexMap;
@@ -16,9 +16,10 @@ use serde::{Deserialize, Serialize};
 use crate::db::driver::dialect::{Dialect, as_micros, by_index, list, time_literal};
 use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
-use crate::db::tables::consumers::ConsumerRows;
+use crate::db::tables::consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 use crate::db::tables::erase::{Erasable, ErasableRow, IS_NOT_ERASED};
-use crate::db::tables::reports::Report;
+use crate::db::tables::holds::Holds;
+use crate::db::tables::reports::{Report, ReportRows};
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::tables::ticks::{and_is_none_of, last_ticks};
 use crate::db::values::letter_status::IS_CLOSED_LETTER;
@@ -47,6 +48,10 @@ pub(crate) struct Expiry {
     pub(crate) retention: Duration,
     /// How much longer than the retention the rows are kept.
     pub(crate) margin: Duration,
+    /// When this was read, by the database's clock.
+    pub(in crate::db) read_at: SystemTime,
+    /// The start of the owner's [hold](Holds), if it has one that applies to these rows.
+    pub(in crate::db) held_since: Option<SystemTime>,
     /// Whether the owner has partitions of such rows, which expire too.
     pub(crate) has_partitions: bool,
     /// A condition that leaves out the last tick of each schedule. It is empty, or begins with `AND`.
@@ -56,7 +61,29 @@ pub(crate) struct Expiry {
 impl Expiry {
     /// Returns the age at which a row expires.
     pub(crate) fn max_age(&self) -> Duration {
-        self.retention.saturating_add(self.margin)
+        let hold = self
+            .read_at
+            .duration_since(self.as_of())
+            .unwrap_or_default();
+        self.retention
+            .saturating_add(self.margin)
+            .saturating_add(hold)
+    }
+
+    /// Limits `cutoff`, which is the current time minus the retention, to the rows that have expired despite any hold.
+    ///
+    /// It never passes the time of reading, because a hold can begin during a long purge.
+    pub(crate) fn limit(&self, cutoff: SystemTime) -> SystemTime {
+        cutoff.min(
+            self.as_of()
+                .checked_sub(self.retention)
+                .unwrap_or(UNIX_EPOCH),
+        )
+    }
+
+    fn as_of(&self) -> SystemTime {
+        self.held_since
+            .map_or(self.read_at, |it| it.min(self.read_at))
     }
 
     /// Returns `false` if expired rows only lose their content.
@@ -111,13 +138,30 @@ pub(crate) async fn read_expiries<Db: Dialect>(
         Db::now_plus(&format!("(-{})", RESET_PERIOD.as_micros())),
     );
     let select = format!(
-        "SELECT consumer_name, id_rules, {}, processed_retention_secs, stored_retention_secs, \
-             NULL AS sent_retention_secs FROM {consumers} WHERE {is_in_force} \
-         UNION ALL SELECT NULL, NULL, NULL, NULL, NULL, sent_retention_secs FROM {relay} WHERE {is_in_force}",
+        "SELECT {now} AS now_micros, consumer_name, id_rules, {}, {}, processed_retention_secs, \
+             stored_retention_secs, NULL AS sent_retention_secs FROM {consumers} WHERE {is_in_force} \
+         UNION ALL SELECT {now}, NULL, NULL, NULL, NULL, NULL, NULL, sent_retention_secs \
+             FROM {relay} WHERE {is_in_force}",
         as_micros::<Db>("partitioned_from"),
+        as_micros::<Db>("paused_at"),
+        now = Db::epoch_microseconds(Db::CURRENT_TIME),
     );
+    let owners = all_rows::<Db>(conn, select).await?;
+    // These come second, because a resume moves the start of a hold from the record to them.
+    let holds: Holds = ReportRows::<Db>::new(conn, statements).latest().await?;
     let mut all = Vec::new();
-    for row in all_rows::<Db>(conn, select).await? {
+    for row in owners {
+        let read_at = row.time("now_micros")?;
+        let record = ConsumerRow {
+            name: row.optional_text("consumer_name")?.unwrap_or_default(),
+            paused_at: row.optional_time("paused_at_micros")?,
+            retention: RecordedRetention {
+                processed: row.optional_seconds("processed_retention_secs")?,
+                stored: None,
+            },
+            ..ConsumerRow::default()
+        };
+        let held_since = holds.since(&record, read_at);
         for rows in [Claims, Discarded, Attempts, Stored, Replayed, Sent, Steps] {
             if let Some(retention) = row.optional_seconds(rows.retention_column())? {
                 let consumer = row.optional_text("consumer_name")?;
@@ -135,6 +179,9 @@ pub(crate) async fn read_expiries<Db: Dialect>(
                         Claims | Discarded => claim_margin(&row.text("id_rules")?),
                         _ => Duration::ZERO,
                     },
+                    read_at,
+                    // A message that waits at the broker may also have been discarded, or have begun its steps.
+                    held_since: held_since.filter(|_| matches!(rows, Claims | Discarded | Steps)),
                     has_partitions: rows == Claims
                         && row.optional_time("partitioned_from_micros")?.is_some(),
                     without_last_ticks: and_is_none_of::<Db>(&ticks),
@@ -148,6 +195,7 @@ pub(crate) async fn read_expiries<Db: Dialect>(
         let longest = of_consumers.max_by_key(|it| (it.retention, it.margin));
         all.extend(longest.cloned().map(|it| Expiry {
             consumer: None,
+            held_since: None,
             ..it
         }));
     }

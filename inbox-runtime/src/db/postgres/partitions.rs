@@ -33,7 +33,9 @@ use crate::db::driver::time::{from_micros, seconds};
 use crate::db::operations::retention::Expiry;
 use crate::db::startup::inspect::Finding;
 use crate::db::tables::consumers::{ConsumerRow, ConsumerRows};
+use crate::db::tables::holds::Holds;
 use crate::db::tables::partitions::{Coverage, Partition, missing, period_start};
+use crate::db::tables::reports::ReportRows;
 use crate::db::tables::ticks::last_ticks;
 use crate::db::values::periods::Periods;
 use crate::db::values::status::IS_NOT_OVER;
@@ -117,6 +119,7 @@ impl Partitioning for Postgres {
             if tables.is_empty() {
                 continue;
             }
+            let held_since = held_since(conn, statements, &record).await?;
             let quoted = Vec::from_iter(tables.iter().map(|it| qualified(names, &it.name)));
             let sizes = format!(
                 "SELECT pg_total_relation_size(to_regclass(unnest({}::text[])))",
@@ -139,7 +142,8 @@ impl Partitioning for Postgres {
                     expires_at: record
                         .retention
                         .processed
-                        .and_then(|it| end.checked_add(it)),
+                        .and_then(|it| end.checked_add(it))
+                        .filter(|time| held_since.is_none_or(|since| *time <= since)),
                     is_attached: table.state == State::Attached,
                 });
             }
@@ -204,8 +208,9 @@ impl Partitioning for Postgres {
             .await?;
         let existing = list(&mut tx, names, &record).await?.into_iter();
         record.partition_ranges = record.partition_ranges.with(existing.map(|it| it.period));
+        let held_since = held_since(&mut tx, statements, &record).await?;
         // The local clock is the one that rejects messages from the future.
-        let mut periods = missing(&record, SystemTime::now(), ahead);
+        let mut periods = missing(&record, held_since, SystemTime::now(), ahead);
         periods.truncate(BATCH_SIZE);
         if let Some(citus) = statements.distributed() {
             run::<Self>(&mut tx, citus.sql.sequential_ddl.text()).await?;
@@ -392,6 +397,18 @@ fn compare(record: &ConsumerRow, tables: &[Table]) -> Coverage {
         detached: detached.map(|it| it.name.clone()).collect(),
         existing,
     }
+}
+
+async fn held_since(
+    conn: &mut PgConnection,
+    statements: &Statements,
+    record: &ConsumerRow,
+) -> sqlx::Result<Option<SystemTime>> {
+    let found = ReportRows::<Postgres>::new(conn, statements)
+        .get::<Holds>("")
+        .await?;
+    let (holds, now) = found.unwrap_or_else(|| (Holds::default(), SystemTime::now()));
+    Ok(holds.since(record, now))
 }
 
 /// Returns the time up to which the purge may remove a consumer's periods next: the end of the oldest partition, or

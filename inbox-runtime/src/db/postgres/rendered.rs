@@ -65,6 +65,8 @@ fn statements() -> Vec<(&'static str, String)> {
             consumer: (rows != PurgeTarget::Sent).then(|| "billing".to_owned()),
             retention: Duration::ZERO,
             margin: Duration::ZERO,
+            read_at: time,
+            held_since: None,
             has_partitions: false,
             without_last_ticks: String::new(),
         };

@@ -139,6 +139,8 @@ mod tests {
                 consumer: (rows != PurgeTarget::Sent).then(|| "billing".to_owned()),
                 retention: Duration::ZERO,
                 margin: Duration::ZERO,
+                read_at: UNIX_EPOCH,
+                held_since: None,
                 has_partitions: false,
                 without_last_ticks: String::new(),
             };

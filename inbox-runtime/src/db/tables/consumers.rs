@@ -1,6 +1,6 @@
 //! The record of each consumer: its retention, its id rules, its standbys, and whether it is paused.
 //!
-//! The runtime bases its decisions on this record. Monitoring reports, in contrast, are only displayed.
+//! The runtime bases its decisions on this record. Monitoring reports are only displayed, except for `holds.rs`.
 
 use std::time::{Duration, SystemTime};
 

@@ -10,6 +10,7 @@ pub(super) mod discarded;
 pub(super) mod erase;
 pub(super) mod filter;
 mod gaps;
+pub(super) mod holds;
 pub(super) mod namespace;
 pub(super) mod outbox;
 pub(super) mod partitions;

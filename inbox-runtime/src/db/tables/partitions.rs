@@ -35,7 +35,8 @@ pub struct Partition {
     pub rows: u64,
     /// The size in bytes, including the index.
     pub bytes: u64,
-    /// When the purge may drop the partition, or `None` if the consumer has no recorded retention.
+    /// When the purge may drop the partition, or `None` if the consumer has no recorded retention, or its claims are
+    /// [held](crate::admin::Admin::release_claims).
     #[serde(with = "crate::serde_time")]
     pub expires_at: Option<SystemTime>,
     /// Whether the partition accepts claims. This is `false` once the purge has begun to drop it.
@@ -60,15 +61,19 @@ pub(crate) fn period_start(time: SystemTime, period: Duration) -> SystemTime {
 }
 
 /// Returns the unexpired periods that have never had a partition, oldest first.
+///
+/// Nothing expires during a hold, so the messages that have waited at the broker need their partitions too.
 pub(in crate::db) fn missing(
     record: &ConsumerRow,
+    held_since: Option<SystemTime>,
     now: SystemTime,
     ahead: Duration,
 ) -> Vec<Range<SystemTime>> {
     let (Some(from), Some(period)) = (record.partitioned_from, record.partition_period) else {
         return Vec::new();
     };
-    let expired = now.checked_sub(record.retention.processed.unwrap_or_default());
+    let as_of = held_since.map_or(now, |it| it.min(now));
+    let expired = as_of.checked_sub(record.retention.processed.unwrap_or_default());
     let expired = expired.unwrap_or(from);
     let (period, second) = (period.max(Duration::from_secs(1)), Duration::from_secs(1));
     let mut start = period_start(expired, period).max(period_start(from, second));
@@ -111,7 +116,7 @@ mod tests {
                 ..ConsumerRow::default()
             };
             record.retention.processed = Some(Duration::from_secs(25));
-            let found = missing(&record, at(100), Duration::from_secs(5));
+            let found = missing(&record, None, at(100), Duration::from_secs(5));
             assert_eq!(found, ranges(expected), "{from}, {existing:?}");
         }
     }

@@ -52,8 +52,7 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
         lifetime: Duration,
         written_at: Option<SystemTime>,
     ) -> sqlx::Result<()> {
-        let json =
-            serde_json::to_string(report).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let json = to_json(report)?;
         let Some(written_at) = written_at else {
             return self.upsert(R::KIND, name, &json, lifetime, "TRUE").await;
         };
@@ -69,6 +68,16 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
             .integer(lifetime.as_micros())
             .integer(microseconds(written_at));
         update.execute(self.conn).await.map(drop)
+    }
+
+    /// Writes a report that never expires, unless it exists. Either way, its row is then locked.
+    pub(super) async fn put_if_missing<R: Report + Sync>(
+        &mut self,
+        name: &str,
+        report: &R,
+    ) -> sqlx::Result<()> {
+        self.upsert(R::KIND, name, &to_json(report)?, Duration::ZERO, "FALSE")
+            .await
     }
 
     /// Returns `true` to exactly one caller when a report is missing or expired. That caller must renew it.
@@ -204,4 +213,8 @@ impl<'c, Db: Dialect> ReportRows<'c, Db> {
             .integer(lifetime.as_micros());
         upsert.execute(self.conn).await.map(drop)
     }
+}
+
+fn to_json(report: &impl Serialize) -> sqlx::Result<String> {
+    serde_json::to_string(report).map_err(|error| sqlx::Error::Encode(error.into()))
 }

@@ -1,5 +1,6 @@
 //! A claim is still there, and is found, when it is needed much later or after a deploy.
 
+mod holds;
 mod renames;
 mod ticks;
 
