@@ -123,12 +123,12 @@ pub(super) enum CliCommand {
     Partitions(Partitions),
     /// Clear a source's alert for missed messages, after the producer has resent them
     ClearMissed { source: String },
-    /// Serve the dashboard on localhost
+    /// Serve the dashboard on localhost, at an address with a random token
     Dashboard {
         /// The port to listen on
         #[arg(long, default_value_t = 7878)]
         port: u16,
-        /// Enable actions such as replay and discard. There is no login, so every user on this machine can run them
+        /// Enable actions such as replay and discard
         #[arg(long)]
         allow_changes: bool,
     },

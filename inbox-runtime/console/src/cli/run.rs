@@ -23,7 +23,7 @@ use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
 use super::watch::watch;
 use crate::action::Action;
-use crate::dashboard::{Access, Dashboard};
+use crate::dashboard::{Access, Dashboard, random_token};
 use crate::queries::unsent;
 use crate::rows::RowAction;
 use crate::table::Cell;
@@ -586,15 +586,31 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         } else {
             " It is read-only. Pass --allow-changes to enable replay and discard."
         };
+        // A cookie would not do, because a browser also sends it to other users' ports on this host.
+        let token = random_token().map_err(|error| format!("cannot generate a token: {error}"))?;
+        let path = format!("/{token}/");
         print_error(&format!(
-            "The dashboard is running at http://{}/ (press Ctrl-C to stop).{rights}",
+            "The dashboard is running at http://{}{path} (press Ctrl-C to stop). Anyone on this machine who has that \
+             address can use it.{rights}",
             listener.local_addr()?
         ));
         let access = by.map_or(Access::Read, Access::Change);
-        let dashboard = Dashboard::new(self.admin, move |_| access.clone());
+        let dashboard = Dashboard::new(self.admin, move |request| {
+            match is_secret(request.uri.path(), &path) {
+                true => access.clone(),
+                false => Access::Denied,
+            }
+        });
         dashboard.serve(listener, shutdown_signal()).await?;
         Ok(true)
     }
+}
+
+/// Compares every byte, so that the response time does not reveal how much of a guess was right.
+fn is_secret(guess: &str, secret: &str) -> bool {
+    let pairs = guess.bytes().zip(secret.bytes());
+    let difference = pairs.fold(0, |difference, (a, b)| difference | (a ^ b));
+    guess.len() == secret.len() && difference == 0
 }
 
 fn print_content(output: &mut Output, envelope: &Envelope, failure: Option<&str>) {

@@ -16,3 +16,5 @@ mod submit;
 mod views;
 
 pub use router::{Access, Dashboard};
+#[cfg(feature = "cli")]
+pub(crate) use security::random_token;

@@ -122,17 +122,22 @@ impl<Db: InboxDatabase> Dashboard<Db> {
 
     /// Returns a router that serves the dashboard at `/`. It can be nested under any path.
     pub fn router<State: Clone + Send + Sync + 'static>(self) -> Router<State> {
-        self.routes().with_state(())
+        self.routes(&["/"]).with_state(())
     }
 
     #[inline(never)] // See `precompiled`.
-    fn routes(self) -> Router {
+    fn routes(self, paths: &[&str]) -> Router {
         let page = Arc::new(self);
         let respond = move |request: Request| async move { page.respond(request).await };
-        Router::new().route("/", get(respond.clone()).post(respond))
+        let methods = get(respond.clone()).post(respond);
+        let add = |router: Router, path: &&str| router.route(path, methods.clone());
+        paths.iter().fold(Router::new(), add)
     }
 
     /// Serves the dashboard on a loopback address until `shutdown` completes.
+    ///
+    /// Every local user can connect to that address. The pages are at `/`, and also at `/{token}/` for any token, so
+    /// `authorize` can require a secret in the path, as `inbox dashboard` does. Links keep the path.
     ///
     /// To prevent DNS rebinding attacks, requests are rejected unless their `Host` header is `localhost` or a loopback
     /// address.
@@ -152,9 +157,13 @@ impl<Db: InboxDatabase> Dashboard<Db> {
     /// # use inbox_runtime::admin::Admin;
     /// # use inbox_console::{Access, Dashboard};
     /// # use inbox_runtime::InboxDatabase;
-    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> std::io::Result<()> {
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>, random_token: &str) -> std::io::Result<()> {
+    /// let path = format!("/{random_token}/");
+    /// let dashboard = Dashboard::new(admin, move |request| {
+    ///     if request.uri.path() == path { Access::Read } else { Access::Denied }
+    /// });
     /// let listener = tokio::net::TcpListener::bind("127.0.0.1:7878").await?;
-    /// Dashboard::new(admin, |_| Access::Read).serve(listener, inbox_runtime::shutdown_signal()).await?;
+    /// dashboard.serve(listener, inbox_runtime::shutdown_signal()).await?;
     /// # Ok(()) }
     /// ```
     pub async fn serve(
@@ -162,7 +171,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
         listener: TcpListener,
         shutdown: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        let serving = serve_on_loopback(self.routes(), listener)?;
+        let serving = serve_on_loopback(self.routes(&["/", "/{token}/"]), listener)?;
         tokio::select! {
             ended = serving => ended,
             () = shutdown => Ok(()),
@@ -286,7 +295,7 @@ mod precompiled {
     #[cfg(feature = "sqlite")]
     static SQLITE: Routes<sqlx::Sqlite> = super::Dashboard::routes;
 
-    type Routes<Db> = fn(super::Dashboard<Db>) -> axum::Router;
+    type Routes<Db> = fn(super::Dashboard<Db>, &[&str]) -> axum::Router;
 }
 
 impl<Db: InboxDatabase> fmt::Debug for Dashboard<Db> {

@@ -11,6 +11,15 @@ const COOKIE: &str = "inbox_token=";
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; \
                       base-uri 'none'; frame-ancestors 'none'";
 
+/// Returns 128 random bits as 32 hexadecimal digits.
+pub(crate) fn random_token() -> Result<String, getrandom::Error> {
+    Ok(format!(
+        "{:016x}{:016x}",
+        getrandom::u64()?,
+        getrandom::u64()?
+    ))
+}
+
 /// A double-submit CSRF token, sent as both a cookie and a form field. Any instance of a service can verify it.
 pub(super) struct Token {
     pub(super) text: String,
@@ -32,7 +41,7 @@ impl Token {
                 is_new: false,
             },
             None => Self {
-                text: format!("{:016x}{:016x}", getrandom::u64()?, getrandom::u64()?),
+                text: random_token()?,
                 is_new: true,
             },
         })

@@ -498,7 +498,7 @@ async fn a_mistake_is_named_without_the_password() {
 }
 
 #[tokio::test]
-async fn the_dashboard_is_read_only_and_local_only() {
+async fn the_dashboard_is_read_only_and_local_only_and_needs_its_token() {
     let sandbox = Postgres::fresh(1).await;
     let mut dashboard = command(&sandbox.url, "dashboard --port 0")
         .stderr(Stdio::piped())
@@ -516,6 +516,12 @@ async fn the_dashboard_is_read_only_and_local_only() {
         .expect(&line);
     let (client, token) = (inbox_guarantees::http::Client::default(), "7".repeat(32));
     assert!(client.get(url).await.text().contains("read only"));
+    let origin = url.split_inclusive('/').take(3).collect::<String>();
+    for stranger in [origin.clone(), format!("{origin}{token}/")] {
+        let page = client.get(&format!("{stranger}?view=dead-letters")).await;
+        assert_eq!((page.status, page.text()), (403, "access denied"));
+    }
+    assert_eq!(client.get(&format!("{url}?view=style")).await.status, 200);
     let cookie = format!("inbox_token={token}");
     let form = format!("token={token}&action=retry-all&sure=all-consumers");
     assert_eq!(
