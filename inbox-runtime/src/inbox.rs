@@ -365,7 +365,7 @@ pub trait RunNeedsAShutdownSignal {}
 async fn joined<T: Default>(task: JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| {
         tracing::error!(
-            error = FailureText::of_error(&error).as_str(),
+            error = FailureText::of_error(&error).masked(),
             "one of the inbox's tasks panicked or was canceled"
         );
         T::default()

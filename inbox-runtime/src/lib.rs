@@ -141,6 +141,7 @@ mod dispatch;
 pub mod guide;
 mod inbox;
 mod log_limit;
+mod log_mask;
 mod maintenance;
 mod observe;
 mod one_or_many;

@@ -9,7 +9,7 @@ use std::{fmt, io};
 use inbox_core::__internal::errors::postgres::{
     DEADLOCK_DETECTED, IN_FAILED_TRANSACTION, SERIALIZATION_FAILURE, from_server, sqlstate,
 };
-use inbox_core::__internal::errors::{Classified, ErrorClass};
+use inbox_core::__internal::errors::{Classified, ErrorClass, FROM_DATABASE};
 use inbox_core::__internal::{Backend as _, with_causes};
 use inbox_core::HandlerError;
 use pgwire::messages::response::ErrorResponse;
@@ -139,6 +139,8 @@ pub(crate) struct Failures {
 pub(crate) struct Cause {
     class: ErrorClass,
     text: String,
+    /// Whether the text quotes an error of the server.
+    is_from_server: bool,
 }
 
 impl Cause {
@@ -151,11 +153,13 @@ impl Cause {
 
     /// Keeps the delay or rejection of `source`, and its types for the application's classifiers.
     pub(crate) fn into_error(self, source: Option<HandlerError>) -> HandlerError {
-        let (Self { class, text }, source) = (self, source.map(|error| error.into_error().into()));
+        // The inbox cannot recognize another driver's error, and would log its values.
+        let is_unmarked = self.is_from_server && !self.text.contains(FROM_DATABASE);
+        let origin = if is_unmarked { FROM_DATABASE } else { "" };
         Classified {
-            class,
-            text,
-            source,
+            class: self.class,
+            text: format!("{origin}{}", self.text),
+            source: source.map(|error| error.into_error().into()),
         }
         .into()
     }
@@ -182,6 +186,11 @@ impl Failures {
             _ => Cause {
                 class,
                 text: failure.to_string(),
+                is_from_server: matches!(
+                    failure,
+                    Failure::Statement(sqlx::Error::Database(_))
+                        | Failure::Savepoint(sqlx::Error::Database(_))
+                ),
             },
         };
         match failure {
@@ -239,10 +248,7 @@ impl Failures {
             }
             text = format!("{text} (after the database error: {})", cause.text);
         }
-        let cause = Cause {
-            class: cause.class,
-            text,
-        };
+        let cause = Cause { text, ..*cause };
         Some(if self.has_ignored_abort {
             cause.ignored()
         } else {
@@ -258,6 +264,10 @@ pub(crate) fn outage(error: io::Error) -> HandlerError {
          a writable folder with a short path",
         *PARENTS
     );
-    let class = ErrorClass::Outage;
-    Cause { class, text }.into_error(Some(error.into()))
+    let cause = Cause {
+        class: ErrorClass::Outage,
+        text,
+        is_from_server: false,
+    };
+    cause.into_error(Some(error.into()))
 }

@@ -21,6 +21,7 @@ use crate::db::{
     AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions, RowCounts,
     SessionConfig, Severity, Timestamped, without_statement_cache,
 };
+use crate::log_mask::masked;
 use crate::maintenance::inspect;
 use crate::observe::Clock;
 use crate::reports::documents::TablesReport;
@@ -338,7 +339,12 @@ impl<Db: InboxDatabase, R: CanChange> Admin<Db, R> {
 
     /// The action has happened, so its caller gets the outcome even if that cannot be recorded.
     async fn record_result(&self, id: &str, by: &str, action: &str, result: &str) {
-        tracing::info!(by, action, result, "an admin action finished");
+        tracing::info!(
+            by,
+            action,
+            result = masked(result),
+            "an admin action finished"
+        );
         let statements = self.statements();
         let finishing = self.write(AUDIT_LOG, |session, _| {
             Box::pin(async move {
@@ -349,7 +355,7 @@ impl<Db: InboxDatabase, R: CanChange> Admin<Db, R> {
         });
         if let Err(error) = finishing.await {
             tracing::warn!(
-                error = FailureText::of_error(&error).as_str(),
+                error = FailureText::of_error(&error).masked(),
                 "the result of an admin action could not be recorded"
             );
         }

@@ -77,7 +77,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
                 log_limited!(
                     warn,
                     (),
-                    error = FailureText::of_error(&error).as_str(),
+                    error = FailureText::of_error(&error).masked(),
                     "the consumer records cannot be read; the message will be retried"
                 );
                 return Err(Retry::INFRASTRUCTURE);

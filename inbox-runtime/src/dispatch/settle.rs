@@ -205,7 +205,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 warn,
                 &job.route.source,
                 source = job.route.source,
-                problem = text.as_str(),
+                problem = text.masked(),
                 "a message was rejected"
             );
             job.receipt
@@ -348,7 +348,7 @@ async fn send(source: &str, settle: &dyn Settle, dispositions: Vec<(SettleToken,
                 warn,
                 source,
                 source,
-                error = FailureText::of_error(error).as_str(),
+                error = FailureText::of_error(error).masked(),
                 "a delivery was not settled; it will be redelivered"
             ),
         }

@@ -12,6 +12,7 @@ use crate::connection::{read, with_timeout};
 use crate::context::Context;
 use crate::db::InboxDatabase;
 use crate::log_limit::log_limited;
+use crate::log_mask::masked;
 use crate::observe::{AlertDetail, AlertKind};
 
 /// The time between probes in a process that writes no reports.
@@ -51,7 +52,12 @@ pub(crate) async fn watch<Db: InboxDatabase>(cx: Arc<Context<Db>>) {
                 Ok(detail) => cx.monitor.alerts().set(AlertKind::DatabaseNodeDown, detail),
                 // This says nothing about the nodes, so the alert stays as it is.
                 Err(error) => {
-                    log_limited!(warn, (), %error, "the database's nodes were not checked")
+                    log_limited!(
+                        warn,
+                        (),
+                        error = masked(&error),
+                        "the database's nodes were not checked"
+                    )
                 }
             }
         }

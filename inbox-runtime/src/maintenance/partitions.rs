@@ -6,6 +6,7 @@ use sqlx::Pool;
 
 use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, read, with_timeout};
 use crate::db::{Coverage, Expiry, InboxDatabase};
+use crate::log_mask::masked;
 use crate::observe::{AlertDetail, AlertKind};
 use crate::wording::{format_duration, list};
 
@@ -140,7 +141,11 @@ pub(crate) async fn drop_and_index<Db: InboxDatabase>(
         Ok(()) => conn.done(),
         // After a timeout, the server finishes the build. Otherwise the next purge repeats it.
         Err(error) => {
-            tracing::warn!(consumer, %error, "a partition is not indexed yet, which slows `inbox find`")
+            tracing::warn!(
+                consumer,
+                error = masked(&error),
+                "a partition is not indexed yet, which slows `inbox find`"
+            )
         }
     }
     Ok(total)

@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Purge<Db> {
                     log_limited!(
                         warn,
                         (),
-                        error = FailureText::of_error(&error).as_str(),
+                        error = FailureText::of_error(&error).masked(),
                         tries,
                         ?wait,
                         "the purge failed and will be retried; the tables grow until it succeeds"

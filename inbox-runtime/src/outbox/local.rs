@@ -154,7 +154,7 @@ impl<'a> Outcomes<'a> {
             warn,
             &message.destination,
             destination = message.destination,
-            error = failure.as_str(),
+            error = failure.masked(),
             "a local message was not delivered and will be retried"
         );
         let outcome = PublishOutcome::Retry {
@@ -172,7 +172,7 @@ impl<'a> Outcomes<'a> {
             error,
             &message.destination,
             outbox_id = message.row,
-            failure = failure.as_str(),
+            failure = failure.masked(),
             "an outbox message was dead-lettered; retry or discard it"
         );
         let outcome = PublishOutcome::Dead {

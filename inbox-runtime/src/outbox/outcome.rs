@@ -74,7 +74,7 @@ pub(super) fn report<Db: InboxDatabase>(
                 (&message.destination, failure.pattern()),
                 outbox_id = message.row,
                 message_id,
-                failure = failure.as_str(),
+                failure = failure.masked(),
                 blocks_key,
                 "an outbox message was dead-lettered; retry or discard it"
             ),
@@ -86,7 +86,7 @@ pub(super) fn report<Db: InboxDatabase>(
             warn,
             (),
             messages = retried.len(),
-            error = FailureText::of_error(*first).as_str(),
+            error = FailureText::of_error(*first).masked(),
             "outbox messages were not published and will be retried"
         );
     }

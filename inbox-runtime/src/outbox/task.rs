@@ -220,14 +220,14 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         match Db::classify(&error) {
             ErrorClass::Transient => {
                 self.cx.record_failure(&mut self.health, &error);
-                tracing::debug!(error = text.as_str(), "{what} yet");
+                tracing::debug!(error = text.masked(), "{what} yet");
             }
             ErrorClass::Outage | ErrorClass::Connection => {
                 self.cx.record_failure(&mut self.health, &error);
                 // After a failover, ids that the cursor has passed may be used again.
                 self.cursor = Cursor::default();
                 self.cx.monitor.database().record_down(&error);
-                log_limited!(warn, what, error = text.as_str(), "{what}; trying again");
+                log_limited!(warn, what, error = text.masked(), "{what}; trying again");
             }
             _ => {
                 let alerts = self.cx.monitor.alerts();

@@ -220,7 +220,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         Err(match Db::classify(&error) {
             ErrorClass::Transient => {
                 tracing::debug!(
-                    error = text.as_str(),
+                    error = text.masked(),
                     "a copy of the message is in flight elsewhere"
                 );
                 self.roll_back(session).await;

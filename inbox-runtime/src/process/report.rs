@@ -77,7 +77,7 @@ pub(crate) fn infrastructure(what: &str, error: &sqlx::Error) -> Retry {
     log_limited!(
         warn,
         what,
-        error = FailureText::of_error(error).as_str(),
+        error = FailureText::of_error(error).masked(),
         "{what} failed; this does not count as an attempt"
     );
     Retry::INFRASTRUCTURE

@@ -11,6 +11,7 @@ use crate::backoff;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Received};
 use crate::log_limit::log_limited;
+use crate::log_mask::masked;
 use crate::observe::{AlertDetail, AlertKind, Subject};
 use crate::settings::Format;
 
@@ -77,7 +78,7 @@ impl TransformError {
             warn,
             source,
             source,
-            error = why,
+            error = masked(why),
             "the transform failed; the message will be retried"
         );
         let detail = AlertDetail::new(format!(

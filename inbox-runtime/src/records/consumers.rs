@@ -18,6 +18,7 @@ use crate::db::{
     ConsumerRow, FailureText, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
 };
 use crate::log_limit::log_limited;
+use crate::log_mask::masked;
 use crate::maintenance::partitions;
 use crate::observe::{AlertDetail, AlertKind, Monitor, Subject};
 use crate::settings::{Partitions, Retention, RoutingEntry};
@@ -245,7 +246,7 @@ impl ConsumerRecords {
                     warn,
                     consumer,
                     consumer,
-                    error = FailureText::of_error(&error).as_str(),
+                    error = FailureText::of_error(&error).masked(),
                     "partitions could not be created"
                 );
                 result = Err(error);
@@ -257,7 +258,13 @@ impl ConsumerRecords {
                     }
                 }
                 Err(error) => {
-                    log_limited!(warn, consumer, consumer, %error, "partitions could not be checked");
+                    log_limited!(
+                        warn,
+                        consumer,
+                        consumer,
+                        error = masked(&error),
+                        "partitions could not be checked"
+                    );
                     result = Err(error);
                 }
             }
@@ -310,7 +317,7 @@ impl ConsumerRecords {
             self.is_written = result.is_ok();
             if let Err(error) = result {
                 tracing::debug!(
-                    error = FailureText::of_error(&error).as_str(),
+                    error = FailureText::of_error(&error).masked(),
                     "the consumer records could not be refreshed"
                 );
             }

@@ -458,8 +458,8 @@ fn log<Db: InboxDatabase>(result: &sqlx::Result<()>, what: &str) {
     let Err(error) = result else { return };
     let text = FailureText::of_error(error);
     match is_busy::<Db>(error) || is_outage::<Db>(error) {
-        true => tracing::debug!(error = text.as_str(), "{what}"),
-        false => log_limited!(warn, what, error = text.as_str(), "{what}"),
+        true => tracing::debug!(error = text.masked(), "{what}"),
+        false => log_limited!(warn, what, error = text.masked(), "{what}"),
     }
 }
 

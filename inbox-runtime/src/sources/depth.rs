@@ -33,7 +33,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
         if !was_failing && let Some(error) = failure {
             tracing::warn!(
                 source = name,
-                error = FailureText::of_error(error).as_str(),
+                error = FailureText::of_error(error).masked(),
                 "the source's backlog is unknown"
             );
         }

@@ -12,6 +12,7 @@ use crate::connection::{Checkout, STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
 use crate::db::{FailureText, InboxDatabase, Received, ReportRows, StatisticsRows};
 use crate::log_limit::log_limited;
+use crate::log_mask::masked;
 use crate::observe::{AlertDetail, AlertKind, SourceTracker, Subject, TaskHealth};
 use crate::routing::Route;
 
@@ -34,7 +35,7 @@ pub(super) fn or_warn(
             warn,
             name,
             source = name,
-            error = FailureText::of_error(error).as_str(),
+            error = FailureText::of_error(error).masked(),
             "not checked: whether the source has missed messages"
         );
     }
@@ -91,7 +92,7 @@ pub(super) async fn report<Db: InboxDatabase>(
             warn,
             &route.source,
             source = route.source,
-            error = FailureText::of_error(&error).as_str(),
+            error = FailureText::of_error(&error).masked(),
             "checking for missed messages failed"
         ),
         Some(Ok(false)) | None => {}
@@ -146,7 +147,7 @@ async fn raise_alert<Db: InboxDatabase>(cx: &Context<Db>, source: &str, gap: &Ga
             Ok(false) => return,
             Ok(true) => break,
             Err(error) => {
-                log_limited!(warn, source, %error, %detail, "an alert cannot be recorded")
+                log_limited!(warn, source, error = masked(&error), %detail, "an alert cannot be recorded")
             }
         }
         if cx.sleep(backoff::reconnect(tries)).await.is_none() {

@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                     source = %self.route.source,
                     system = self.route.system,
                     failures = tries,
-                    error = text.as_str(),
+                    error = text.masked(),
                     "{what}"
                 );
             }

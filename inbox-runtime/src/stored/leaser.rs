@@ -156,11 +156,11 @@ impl<Db: InboxDatabase> Leaser<Db> {
         match Db::classify(&error) {
             ErrorClass::Transient => {
                 cx.record_failure(&mut self.health, &error);
-                tracing::debug!(error = text.as_str(), "{what} yet");
+                tracing::debug!(error = text.masked(), "{what} yet");
             }
             ErrorClass::Outage | ErrorClass::Connection => {
                 cx.record_failure(&mut self.health, &error);
-                log_limited!(warn, (), error = text.as_str(), "{what}; trying again");
+                log_limited!(warn, (), error = text.masked(), "{what}; trying again");
             }
             _ => cx
                 .monitor

@@ -7,6 +7,7 @@ use crate::backoff;
 use crate::db::{InboxDatabase, Notification};
 use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
+use crate::log_mask::masked;
 use crate::task::timeout;
 
 /// A connection that only listens does not notice that the network has dropped it, so it is replaced this often.
@@ -42,7 +43,7 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
                 warn,
                 (),
                 failures,
-                error = lost.err().map(tracing::field::display),
+                error = lost.err().map(masked),
                 "notifications cannot be received; relying on polling while reconnecting"
             );
             dispatcher.cx.sleep(backoff::reconnect(failures)).await;

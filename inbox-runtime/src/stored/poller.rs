@@ -64,7 +64,7 @@ impl<Db: InboxDatabase> Poller<Db> {
                         warn,
                         (),
                         failures,
-                        error = FailureText::of_error(&error).as_str(),
+                        error = FailureText::of_error(&error).masked(),
                         "polling the database for waiting messages failed; trying again"
                     );
                     backoff::reconnect(failures)

@@ -17,6 +17,9 @@ pub mod postgres;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 
+/// The text that sqlx puts before a database's error. The log masks the values that follow it.
+pub const FROM_DATABASE: &str = "error returned from database: ";
+
 /// The cause of an error from a database or its driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorClass {

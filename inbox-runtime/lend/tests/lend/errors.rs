@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 use inbox_core::__internal::{Backend as _, ErrorClass, chain};
-use inbox_guarantees::{BuilderExt as _, TestDatabase as _, environment, order};
+use inbox_guarantees::{BuilderExt as _, EventLog, TestDatabase as _, environment, order};
 use inbox_lend::lend;
 use inbox_runtime::handler::ErrorAction;
 use inbox_runtime::{HandlerError, Tx};
@@ -175,4 +175,22 @@ async fn the_socket_falls_back_to_another_folder_and_is_an_outage_without_any() 
         assert!(error.to_string().contains(expected), "{error}");
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn the_log_masks_the_values_in_an_error_of_another_driver() {
+    let (log, _guard) = EventLog::of_thread();
+    let work = Work::lent(async |url, _| {
+        let mut conn = connect(&url).await?;
+        let failed = conn.execute("SELECT 'ada@example.com'::uuid").await;
+        let message = failed.unwrap_err().into_database_error().unwrap();
+        Err(message.message().to_owned().into())
+    });
+    let sandbox = work.on(&["m-1"]).await;
+    assert_dead_letters(&sandbox, &["ada@example.com"]).await;
+    let log = log.text();
+    assert!(
+        log.contains("for type uuid") && !log.contains("ada@"),
+        "{log}"
+    );
 }

@@ -40,6 +40,7 @@ use crate::db::tables::ticks::last_ticks;
 use crate::db::values::periods::Periods;
 use crate::db::values::status::IS_NOT_OVER;
 use crate::db::values::status::MessageStatus::Pending;
+use crate::log_mask::masked;
 
 /// The lock timeout exceeds the second after which autovacuum gives up its lock.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '3s'; \
@@ -325,7 +326,11 @@ impl Partitioning for Postgres {
                 Err(error)
                     if sqlstate(&error).is_some_and(|code| DETACHED_ELSEWHERE.contains(&code)) =>
                 {
-                    tracing::info!(consumer, %error, "the next purge will try again to detach a partition");
+                    tracing::info!(
+                        consumer,
+                        error = masked(&error),
+                        "the next purge will try again to detach a partition"
+                    );
                     return Ok(None);
                 }
                 detached => detached?,

@@ -3,7 +3,11 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use inbox_core::__internal::errors::FROM_DATABASE;
 use inbox_core::__internal::{chain, with_causes};
+use sqlx::error::DatabaseError;
+
+use crate::log_mask::masked;
 
 /// Error text in a form that every database can store.
 ///
@@ -30,14 +34,25 @@ impl FailureText {
     /// Formats an error with its whole `source()` chain.
     #[must_use]
     pub fn of_error(error: &(dyn std::error::Error + 'static)) -> Self {
-        let text = with_causes(error);
+        let mut text = with_causes(error);
+        // A handler that has matched `sqlx::Error::Database` can return its content, which does not name its origin.
+        if let Some(bare) = chain(error).find_map(|it| it.downcast_ref::<Box<dyn DatabaseError>>())
+            && !text.contains(FROM_DATABASE)
+        {
+            text.insert_str(text.find(&bare.to_string()).unwrap_or(0), FROM_DATABASE);
+        }
         match chain(error).find_map(exceeded_setting) {
             Some(setting) => Self::new(format_args!("{text} (the server's `{setting}`)")),
             None => Self::new(text),
         }
     }
 
-    /// Returns the text.
+    /// Returns the text for the log, without the values in a database's error.
+    pub(crate) fn masked(&self) -> String {
+        masked(&self.0)
+    }
+
+    /// Returns the text, which may quote a message and must not be logged.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0

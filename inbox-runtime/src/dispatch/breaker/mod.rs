@@ -285,7 +285,7 @@ fn record_failed_probe<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker) {
         warn,
         consumer(job),
         consumer = consumer(job),
-        failure = job.history.last_error.as_ref().map(FailureText::as_str),
+        failure = job.history.last_error.as_ref().map(FailureText::masked),
         "the probe failed; no attempt is counted"
     );
 }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::alert::{Alert, AlertKind, Subject};
 use super::detail::AlertDetail;
 use crate::log_limit::log_limited;
+use crate::log_mask::masked;
 
 /// How long a fault's alert lasts. A persistent fault recurs within this time.
 const FAULT_LIFETIME: Duration = Duration::from_mins(1);
@@ -90,7 +91,7 @@ impl Alerts {
         log_limited!(
             error,
             (self.key(kind), &detail.symptom),
-            error,
+            error = masked(error),
             "{detail}; the message will be retried"
         );
         self.raise_fault(kind, detail.cause(error));

@@ -6,6 +6,7 @@ use indexmap::IndexMap;
 use tokio::time::{Instant, sleep};
 
 use super::alert::{Alert, AlertKind};
+use crate::log_mask::masked;
 
 /// A `tracing-subscriber` filter that shows the inbox's logs and silences its client libraries.
 ///
@@ -38,7 +39,7 @@ pub(crate) async fn log_alerts(alerts: impl Fn() -> Vec<Alert>) {
         let now = Instant::now();
         let mut previous = std::mem::take(&mut schedule);
         // A dead letter was logged when it was written, and may rightly stay open for days.
-        for alert in alerts()
+        for mut alert in alerts()
             .into_iter()
             .filter(|it| it.kind != AlertKind::DeadLetters)
         {
@@ -49,6 +50,7 @@ pub(crate) async fn log_alerts(alerts: impl Fn() -> Vec<Alert>) {
                 Some(_) => {
                     let age = alert.since.and_then(|since| since.elapsed().ok());
                     let minutes = age.map(|age| age.as_secs() / 60);
+                    alert.detail.cause = alert.detail.cause.map(masked);
                     tracing::error!(kind = ?alert.kind, minutes, "the inbox needs attention: {alert}");
                     (now + REPEAT, true)
                 }
@@ -68,6 +70,8 @@ mod tests {
     use std::io::{self, Read as _};
     use std::sync::Arc;
 
+    use inbox_core::__internal::errors::FROM_DATABASE;
+
     use super::*;
     use crate::observe::{Alerts, ConditionTracker};
 
@@ -81,7 +85,7 @@ mod tests {
         let database = ConditionTracker::of_database(&alerts);
         let outages = async {
             for seconds in [95, 210] {
-                database.record_down(&io::Error::other("refused"));
+                database.record_down(&io::Error::other(format!("{FROM_DATABASE}refused 'ada'")));
                 sleep(Duration::from_secs(seconds)).await;
                 database.record_up();
                 sleep(2 * REPEAT).await;
@@ -99,7 +103,7 @@ mod tests {
             .map(|line| line.split_whitespace().next().unwrap());
         assert_eq!(Vec::from_iter(levels), ["ERROR", "ERROR", "INFO"], "{text}");
         assert!(
-            text.contains("cannot use the database") && text.contains("refused"),
+            text.contains("cannot use the database") && text.contains("refused '*'"),
             "{text}"
         );
     }

@@ -49,7 +49,7 @@ pub(super) async fn count<Db: InboxDatabase>(
         handler = handler.spec.name,
         attempt = attempts,
         max_attempts = handler.spec.max_attempts,
-        failure = failure.as_str(),
+        failure = failure.masked(),
         "the handler failed"
     );
     // Between two calls of `process`, a message has no age, so no alert may cover it.
@@ -60,7 +60,7 @@ pub(super) async fn count<Db: InboxDatabase>(
             message_id = %member.id,
             tenant = member.id.tenant(),
             minutes = since_first.as_secs() / 60,
-            failure = failure.as_str(),
+            failure = failure.masked(),
             "a message has been failing for minutes; others may be failing too"
         );
     }

@@ -591,7 +591,7 @@ pub(crate) fn log_dead_letter(letter: &DeadLetter<'_>, blocks_ordering_key: Opti
         tenant = letter.tenant,
         source = letter.source,
         reason = letter.reason.as_str(),
-        failure = letter.text.as_str(),
+        failure = letter.text.masked(),
         attempts = letter.attempts,
         blocks_ordering_key,
         "the message was dead-lettered"

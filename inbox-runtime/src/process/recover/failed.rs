@@ -9,6 +9,7 @@ use super::{attempt, dead_letter, in_doubt};
 use crate::backoff;
 use crate::db::{DeadLetterReason, FailureText, FoundClaim, InboxDatabase};
 use crate::log_limit::log_limited;
+use crate::log_mask::masked;
 use crate::observe::AlertKind;
 use crate::process::connection::Connection;
 use crate::process::failure::Failure;
@@ -27,7 +28,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
     failure: &Failure,
     excuse: Excuse<'_>,
 ) -> Outcome {
-    tracing::debug!(failure = failure.text.as_str(), "rolled back");
+    tracing::debug!(failure = failure.text.masked(), "rolled back");
     in_doubt::raise(group);
     let session = match conn.try_session().await {
         Err(_) if !group.is_single() => conn.session().await?,
@@ -107,7 +108,11 @@ async fn apply<Db: InboxDatabase>(
         Action::Retry(fault) => Err(retry(handler, message, fault, text)),
         Action::Postpone(fault) => Err(postpone(handler, message, fault, text)),
         Action::Wait(delay) => {
-            tracing::info!(reason = text, ?delay, "the handler postponed the message");
+            tracing::info!(
+                reason = masked(text),
+                ?delay,
+                "the handler postponed the message"
+            );
             Err(Retry::new(Cause::Postponed(Fault::NotReady)).after(delay))
         }
         Action::DeadLetter(reason) => {
@@ -137,7 +142,7 @@ fn retry<Db: InboxDatabase>(
             log_limited!(
                 warn,
                 handler.spec.name,
-                failure,
+                failure = masked(failure),
                 "the handler's connection failed; this does not count as an attempt"
             );
             retry
@@ -146,7 +151,7 @@ fn retry<Db: InboxDatabase>(
             log_limited!(
                 warn,
                 handler.spec.name,
-                failure,
+                failure = masked(failure),
                 "the schema may have changed; trying again without the cached statements"
             );
             retry.after(backoff::temporary(message.uncounted_try()))
@@ -161,7 +166,7 @@ fn retry<Db: InboxDatabase>(
             log_limited!(
                 warn,
                 handler.spec.name,
-                error = failure,
+                error = masked(failure),
                 "ending the transaction failed; the message will be retried"
             );
             retry
@@ -183,7 +188,7 @@ fn postpone<Db: InboxDatabase>(
             log_limited!(
                 warn,
                 handler.spec.name,
-                failure,
+                failure = masked(failure),
                 "the handler's transaction keeps conflicting with another, which does not count as an attempt; if the \
                  handler also writes through a pool, it may be waiting for its own lock"
             );
@@ -197,7 +202,7 @@ fn postpone<Db: InboxDatabase>(
         ),
         // The session may have met the error of another migration, so only the message's second one raises the alert.
         Fault::Schema if message.uncounted_try() == 1 => {
-            tracing::debug!(failure, "the schema error recurs")
+            tracing::debug!(failure = masked(failure), "the schema error recurs")
         }
         Fault::Schema => alerts.report_fault(
             AlertKind::SchemaMismatch,
@@ -214,7 +219,7 @@ fn postpone<Db: InboxDatabase>(
         _ => log_limited!(
             warn,
             handler.spec.name,
-            failure,
+            failure = masked(failure),
             "the database was not available to the handler"
         ),
     }

@@ -22,7 +22,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
     log_limited!(
         warn,
         (),
-        error = FailureText::of_error(error).as_str(),
+        error = FailureText::of_error(error).masked(),
         "the outcome of COMMIT is unknown; looking up the claim"
     );
     let unknown = Retry::UNKNOWN_COMMIT;

@@ -23,6 +23,8 @@ mod failure_policy;
 #[cfg(feature = "servers")]
 mod hook;
 #[cfg(feature = "servers")]
+mod masking;
+#[cfg(feature = "servers")]
 mod parking;
 #[cfg(feature = "servers")]
 mod renamed_consumer;

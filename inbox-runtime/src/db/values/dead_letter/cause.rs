@@ -8,6 +8,7 @@ use super::letter::DeadLetter;
 use super::reason::DeadLetterReason;
 use crate::db::driver::dialect::Hex;
 use crate::db::values::failure_text::FailureText;
+use crate::log_mask::{ends_word, is_variable};
 
 /// Precedes the names of a message's headers and fields in an error. They vary, so they are not part of its pattern.
 pub(crate) const INVENTORY: &str = ". The message has: ";
@@ -63,12 +64,10 @@ pub(in crate::db) fn pattern(failure: &str) -> String {
     let failure = failure
         .split_once(INVENTORY)
         .map_or(failure, |(text, _)| text);
-    let ends_word = |c: char| !c.is_alphanumeric() && !"-_.+@".contains(c);
     let mut pattern = String::new();
     for part in failure.split_inclusive(ends_word) {
         let (word, end) = part.split_at(part.trim_end_matches(ends_word).len());
-        let is_variable = word.contains(|c: char| c.is_ascii_digit() || c == '@');
-        pattern.extend([if is_variable { "*" } else { word }, end]);
+        pattern.extend([if is_variable(word) { "*" } else { word }, end]);
     }
     pattern
 }
