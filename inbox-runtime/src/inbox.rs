@@ -20,7 +20,7 @@ use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
 use crate::process::Registered;
-use crate::records::ConsumerRecords;
+use crate::records::{ConsumerRecords, DatabaseRisks};
 use crate::reports::Reporter;
 use crate::routing::Route;
 use crate::sources::BrokerReceiver;
@@ -60,6 +60,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,
     pub(crate) records: ConsumerRecords,
+    pub(crate) risks: DatabaseRisks,
     pub(crate) reporter: Option<Reporter<Db>>,
 }
 
@@ -309,6 +310,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
             ))
         }));
         tasks.push(spawn(self.records.run(Arc::clone(cx))));
+        tasks.push(spawn(self.risks.watch(Arc::clone(cx))));
         tasks.push(spawn(nodes::watch(Arc::clone(cx))));
         tasks.extend(self.purge.map(|purge| spawn(purge.run())));
         tasks.extend(

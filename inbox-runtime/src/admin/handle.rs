@@ -24,6 +24,7 @@ use crate::db::{
 use crate::log_mask::masked;
 use crate::maintenance::inspect;
 use crate::observe::Clock;
+use crate::records::DatabaseRisks;
 use crate::reports::documents::TablesReport;
 
 /// How long a change waits for a copy of the message that is in flight.
@@ -102,7 +103,7 @@ pub struct Admin<Db: InboxDatabase, R: Role = ReadOnly> {
 pub struct CheckReport {
     /// Findings that prevent an inbox from starting.
     pub problems: Vec<String>,
-    /// Findings that an inbox logs as warnings at startup.
+    /// Findings that an inbox logs as warnings at startup, and those that stop only a new installation.
     pub warnings: Vec<String>,
 }
 
@@ -176,8 +177,8 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Runs the startup checks on a database, as an inbox with default settings would.
     ///
     /// The tables do not have to exist. Missing tables are listed in the report as problems. A pooler in
-    /// transaction mode is listed as a warning, because an inbox needs an option for it. So is a connected standby
-    /// whose promotion could lose acknowledged messages.
+    /// transaction mode is listed as a warning, because an inbox needs an option for it. So are a connected standby
+    /// whose promotion could lose acknowledged messages, and tables that are open to everyone.
     ///
     /// # Errors
     ///
@@ -213,21 +214,17 @@ impl<Db: InboxDatabase> Admin<Db> {
                 .push(Finding::warning(advice.to_string())),
             checked => checked?,
         }
-        let mut conn = ConnectionGuard::acquire(pool).await?;
-        let failover = match Db::check_failover(&mut conn.conn, &inspection.statements).await {
-            Err(sqlx::Error::Database(error)) => {
-                Some(Finding::failover_not_checked(error.message()))
-            }
-            checked => checked?,
+        let risks = DatabaseRisks {
+            has_durability: false,
         };
-        conn.done();
-        inspection.findings.extend(failover);
+        let risks = risks.find(pool, &inspection.statements).await?;
+        inspection.findings.extend(risks);
         Ok(CheckReport {
             problems: texts(
                 &inspection.findings,
                 &[Severity::Problem, Severity::CannotWrite],
             ),
-            warnings: texts(&inspection.findings, &[Severity::Warning]),
+            warnings: texts(&inspection.findings, &[Severity::Risk, Severity::Warning]),
         })
     }
 }

@@ -57,10 +57,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let records = ConsumerRecords::new(
         entries.collect(),
         &config.settings.retention,
-        &config.durability.required(),
+        &config.durability().required(),
         has_publisher,
     );
-    let alerts = Alerts::default();
+    let (alerts, risks) = (Alerts::default(), config.risks());
+    let standbys = config.durability().required();
     let backlog = backlog(&config);
     let queue = queue(&config, &backlog);
     let (to_store, arrivals) = mpsc::unbounded_channel();
@@ -132,7 +133,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     );
     let cx = Arc::new(Context {
         barrier: Barrier::new(
-            config.durability.required(),
+            standbys,
             config.pool.clone(),
             Arc::clone(&session_config),
             alerts,
@@ -200,6 +201,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         relay,
         purge,
         records,
+        risks,
         reporter,
     })
 }

@@ -17,7 +17,10 @@ use crate::inbox::Inbox;
 use crate::maintenance::{has_hooks, inspect, migrate_tables};
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
-use crate::records::{NotRegistered, check_broker, record_broker, recorded_namespace};
+use crate::records::{
+    DatabaseRisks, NotRegistered, check_broker, is_new_installation, record_broker,
+    recorded_namespace,
+};
 use crate::settings::{BrokerName, SourceConfig};
 use crate::sources::{PayloadLimit, SourceChecks};
 use crate::task::timeout;
@@ -44,7 +47,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
                     Severity::Problem | Severity::CannotWrite => {
                         problems.push(finding.text.clone())
                     }
-                    Severity::Warning => tracing::warn!(database = Db::NAME, "{}", finding.text),
+                    Severity::Warning | Severity::Risk => {
+                        tracing::warn!(database = Db::NAME, "{}", finding.text);
+                    }
                 }
             }
         }
@@ -59,15 +64,27 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     }
     let broker = publisher.map(|it| BrokerName::new(it.as_ref(), config.broker_name.as_deref()));
     let mut unrecorded_broker = None;
-    if let (Some(name), Ok(inspection)) = (&broker, &inspection)
-        && !inspection
-            .findings
-            .iter()
-            .any(|one| one.severity != Severity::Warning)
-    {
-        match check_broker(&config.pool, &inspection.statements, name, &cli_options).await {
-            Ok(is_recorded) => unrecorded_broker = (!is_recorded).then(|| name.clone()),
+    let is_usable = |it: &&Inspection<Db>| {
+        let mut findings = it.findings.iter();
+        findings.all(|finding| finding.severity == Severity::Warning)
+    };
+    let usable = inspection.as_ref().ok().filter(is_usable);
+    let mut is_new = false;
+    if let Some(Inspection { statements, .. }) = usable {
+        if let Some(name) = &broker {
+            match check_broker(&config.pool, statements, name, &cli_options).await {
+                Ok(is_recorded) => unrecorded_broker = (!is_recorded).then(|| name.clone()),
+                Err(problem) => problems.push(problem),
+            }
+        }
+        // This must come before anything is recorded.
+        match is_new_installation(&config.pool, statements).await {
+            Ok(found) => is_new = found,
             Err(problem) => problems.push(problem),
+        }
+        if is_new {
+            let risks = config.risks().at_startup(&config.pool, statements).await;
+            problems.extend(risks.unwrap_or_else(|problem| vec![problem]));
         }
     }
     let mut inspections = Vec::new();
@@ -107,9 +124,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     let mut inbox = inbox.ok_or(BuildError { problems })?;
     if let Some(name) = unrecorded_broker {
         let recorded = record_broker(&inbox.cx, &name, &cli_options).await;
-        recorded.map_err(|problem| BuildError {
-            problems: vec![problem],
-        })?;
+        recorded.map_err(BuildError::of)?;
     }
     let read_at = Instant::now();
     let registered = inbox.records.register(&inbox.cx).await;
@@ -126,6 +141,12 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             )],
         },
     })?;
+    // The standbys that this process's consumers wait for are on record now.
+    if !is_new {
+        let (pool, statements) = (&inbox.cx.pool, inbox.cx.session_config.statements());
+        let risks = inbox.risks.at_startup(pool, statements).await;
+        DatabaseRisks::report(inbox.cx.monitor.alerts(), &risks.map_err(BuildError::of)?);
+    }
     for receiver in &mut inbox.receivers {
         receiver.checks.apply_records(&records);
     }
@@ -179,7 +200,7 @@ async fn inspect_database<Db: InboxDatabase>(
         claim_timeout: settings.claim_timeout,
         max_handler: config.max_timeout(),
         behind_pooler: settings.behind_pooler,
-        waits_for_standbys: config.durability.has_standbys(),
+        waits_for_standbys: config.durability().has_standbys(),
     };
     // A claim with a creation time uses more tables.
     let handler = config.specs().min_by_key(|spec| spec.created_at.is_none());
@@ -196,11 +217,9 @@ async fn namespace<Db: InboxDatabase>(
         return Ok(namespace.clone());
     }
     let recorded = recorded_namespace::<Db>(&config.pool, statements).await;
-    recorded.map_err(|error| BuildError {
-        problems: vec![format!(
-            "the namespace cannot be read or created: {}",
-            with_causes(&error)
-        )],
+    recorded.map_err(|error| {
+        let why = with_causes(&error);
+        BuildError::of(format!("the namespace cannot be read or created: {why}"))
     })
 }
 
@@ -293,6 +312,12 @@ pub struct BuildError {
 inbox_core::debug_as_display!(BuildError);
 
 impl BuildError {
+    fn of(problem: String) -> Self {
+        Self {
+            problems: vec![problem],
+        }
+    }
+
     /// Returns one message for each problem.
     #[must_use]
     pub fn problems(&self) -> &[String] {

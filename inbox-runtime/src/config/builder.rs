@@ -654,7 +654,10 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets when a commit counts as durable. Defaults to [`Durability::primary`].
+    /// Sets when a commit counts as durable.
+    ///
+    /// Without this call, the inbox relies on the primary, as with [`Durability::primary`]. If the database then has an
+    /// asynchronous replica, [`build`](Self::build) rejects a new installation, and raises an alert for any other.
     ///
     /// With [`Durability::standbys`] or [`Durability::named_standbys`], a failover loses no acknowledged message, even
     /// if replication is asynchronous. Workers continue with other messages while an acknowledgment waits. If the
@@ -674,7 +677,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # }
     /// ```
     pub fn durability(mut self, durability: Durability) -> Self {
-        self.config.durability = durability;
+        self.config.durability = Some(durability);
         self
     }
 

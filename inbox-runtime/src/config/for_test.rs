@@ -39,7 +39,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         config.tables = config.tables.clone().prefix(prefix);
         config.migrate = true;
         config.checks_broker = false;
-        config.durability = Durability::primary();
+        config.durability = Some(Durability::primary());
         config.settings.retention.purge = None;
         config.settings.retention.partitions = None;
         config.fault = Some(fault);

@@ -133,7 +133,7 @@ impl InboxSettings {
             DurabilitySettings::Standbys(count) => Durability::standbys(count),
             DurabilitySettings::NamedStandbys(names) => Durability::named_standbys(names),
         });
-        set(&mut config.durability, durability);
+        set(&mut config.durability, durability.map(Some));
         set_time(&mut settings.retry.first_delay, self.retry.first_delay);
         set_time(&mut settings.retry.max_delay, self.retry.max_delay);
         if let Some(loaded) = self.circuit_breaker {

@@ -18,6 +18,7 @@ use crate::context::Classifiers;
 use crate::context::SessionLimits;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
+use crate::records::DatabaseRisks;
 use crate::settings::{DIRECT, Durability, Settings, SourceConfig};
 
 const DEFAULT_PREFETCH_PER_WORKER: usize = 32;
@@ -33,7 +34,8 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) settings: Settings,
     /// Whether the circuit breaker was explicitly enabled or disabled.
     pub(super) is_breaker_chosen: bool,
-    pub(super) durability: Durability,
+    /// `None` unless the application has stated one.
+    pub(super) durability: Option<Durability>,
     pub(super) pool: Pool<Db>,
     pub(super) sources: Vec<(String, SourceConfig)>,
     pub(super) tenant: Option<Place>,
@@ -79,7 +81,7 @@ impl<Db: InboxDatabase> Config<Db> {
         Self {
             settings: Settings::default(),
             is_breaker_chosen: false,
-            durability: Durability::primary(),
+            durability: None,
             pool,
             sources: Vec::new(),
             tenant: None,
@@ -186,6 +188,16 @@ impl<Db: InboxDatabase> Config<Db> {
     /// Returns `true` for a service that only sends.
     pub(super) fn is_relay_only(&self) -> bool {
         self.has_relay() && self.handlers.is_empty() && !self.has_broker()
+    }
+
+    pub(super) fn durability(&self) -> Durability {
+        self.durability.clone().unwrap_or_default()
+    }
+
+    pub(super) const fn risks(&self) -> DatabaseRisks {
+        DatabaseRisks {
+            has_durability: self.durability.is_some(),
+        }
     }
 
     pub(super) fn max_timeout(&self) -> Duration {

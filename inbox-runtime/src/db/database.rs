@@ -131,6 +131,14 @@ pub(crate) trait Storage:
         options: &InspectOptions,
     ) -> impl Future<Output = sqlx::Result<Inspection<Self>>> + Send;
 
+    /// Reports tables that are open to everyone. Runs on a connection without a transaction.
+    fn check_access(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<Option<Finding>>> + Send {
+        ready(Ok(None))
+    }
+
     /// Reports each sequence that is behind its table or out of order, on databases where that can happen.
     fn check_sequences(
         _conn: &mut Self::Connection,
@@ -224,6 +232,14 @@ pub(crate) trait Sessions: Dialect {
         backend: &mut Backend<Self>,
         begin: &Begin,
     ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
+    /// Like [`begin`](Self::begin), for leases of rows. A crash may lose those, so their commit need not be flushed.
+    fn begin_lease(
+        backend: &mut Backend<Self>,
+        begin: &Begin,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        Self::begin(backend, begin)
+    }
 
     /// Begins a transaction that works through a queue, and takes the lock `name`.
     fn begin_locked(
@@ -346,7 +362,7 @@ pub(crate) trait Replicating: Sessions {
         ready(Ok(Server::NONE))
     }
 
-    /// Warns if a failover could lose acknowledged messages. Runs on a connection without a transaction.
+    /// Reports that a failover could lose acknowledged messages. Runs on a connection without a transaction.
     fn check_failover(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,

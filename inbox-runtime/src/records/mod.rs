@@ -6,9 +6,11 @@ mod id_rules;
 mod namespace;
 mod relay;
 mod renames;
+mod risks;
 mod usage;
 
 pub(crate) use consumers::{ConsumerRecords, NotRegistered};
 pub(crate) use id_rules::FINGERPRINT_DIGITS;
 pub(crate) use namespace::recorded_namespace;
 pub(crate) use relay::{check_broker, record_broker};
+pub(crate) use risks::{DatabaseRisks, is_new_installation};

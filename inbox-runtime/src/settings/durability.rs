@@ -24,7 +24,9 @@ use crate::one_or_many::OneOrMany;
 pub struct Durability(Option<Standbys>);
 
 impl Durability {
-    /// Relies on the primary's own commit rules, including its synchronous replication. This is the default.
+    /// Relies on the primary's own commit rules, including its synchronous replication.
+    ///
+    /// Stating this accepts that a failover to an asynchronous replica loses the latest acknowledged messages.
     ///
     /// # Examples
     ///

@@ -56,6 +56,7 @@ impl Page {
             | K::DatabaseNodeDown
             | K::CommitsStalled
             | K::StandbysBehind
+            | K::UnsafeSetup
             | K::NotStored
             | K::LeasingFailed
             | K::PurgeBehind

@@ -18,8 +18,8 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
     problems.extend(settings.retention.problems());
     problems.extend(settings.retry.problems());
     problems.extend(settings.breaker.iter().flat_map(CircuitBreaker::problems));
-    problems.extend(config.durability.problem());
-    if config.durability.has_standbys() && !Db::HAS_BARRIER {
+    problems.extend(config.durability().problem());
+    if config.durability().has_standbys() && !Db::HAS_BARRIER {
         problems.push(format!(
             "standby durability requires PostgreSQL and does not work on {}; remove `.durability(..)`, and see \
              \"Durability\" in the guide for the server settings to use instead",

@@ -98,6 +98,12 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Returns a SELECT of the estimated `row_count` and `bytes`, with indexes, of the table `$2` in the schema `$1`.
     fn size_of(statements: &Self::Statements, table: &str) -> String;
 
+    /// Returns a statement that follows the creation of the tables, and revokes privileges that must not be defaults.
+    #[must_use]
+    fn close_new_tables(_tables: &inbox_core::schema::Tables) -> Option<String> {
+        None
+    }
+
     /// Returns the statements that drop whatever the migration has created besides the tables.
     #[must_use]
     fn drop_other_objects(_tables: &inbox_core::schema::Tables) -> Vec<String> {

@@ -307,13 +307,18 @@ impl Replicating for MySql {
             Some(replicas) => replicas,
             None => all_rows::<Self>(conn, "SHOW REPLICAS").await?.len(),
         };
+        // MariaDB also counts backups and other readers of the log, which do not register as replicas.
+        if replicas > 0 && count("Slave_connections") == Some(0) {
+            let why = "a client reads the binary log, but has not registered as a replica";
+            return Ok(Some(Finding::failover_not_checked(why)));
+        }
         // Unlike the setting, the status turns off when replication falls back to asynchronous after a timeout.
         let waits = ["source", "master"].into_iter().any(|role| {
             status.is_on(&format!("Rpl_semi_sync_{role}_status"))
                 && settings.get(&format!("rpl_semi_sync_{role}_wait_point")) == Some("AFTER_SYNC")
                 && count(&format!("Rpl_semi_sync_{role}_clients")) >= Some(replicas)
         });
-        let remedy = "promote only replicas that use semisynchronous replication with the wait point AFTER_SYNC";
+        let remedy = "use semisynchronous replication with the wait point AFTER_SYNC";
         Ok((replicas > 0 && !waits).then(|| Finding::lossy_failover("all replicas", remedy)))
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sqlx::Postgres;
 
+use super::access;
 use super::citus::statements::Citus;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::table_names::TableNames;
@@ -118,6 +119,10 @@ impl Dialect for Postgres {
 
     fn is_behind_pooler(statements: &Statements) -> bool {
         statements.behind_pooler
+    }
+
+    fn close_new_tables(tables: &inbox_core::schema::Tables) -> Option<String> {
+        Some(access::revoke_defaults(&access::all_tables(tables)))
     }
 
     fn drop_other_objects(tables: &inbox_core::schema::Tables) -> Vec<String> {

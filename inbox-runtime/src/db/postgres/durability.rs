@@ -25,10 +25,9 @@ const WRITE_WAL: &str = "SELECT pg_logical_emit_message(true, 'inbox', '') IS NU
 /// Without synchronous standbys, the rows of an inbox's own transactions are flushed before they become visible.
 const IF_SYNCHRONOUS: &str = "WHERE current_setting('synchronous_standby_names') <> ''";
 
-/// Identifies the server, and makes the transaction wait at least for the local disk. The server's start time does not
-/// change when it recovers from the crash of a session, so a commit counts only if that recovery would keep it.
-const IDENTIFY: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, \
-     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END";
+/// Identifies the server. Its start time does not change when it recovers from the crash of a session, but that recovery
+/// keeps every commit of the inbox.
+const IDENTIFY: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
 
 /// Returns at least one row. Backup tools replay nothing, and a logical subscriber cannot be promoted.
 const REPLICATION: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint, \
@@ -36,12 +35,24 @@ const REPLICATION: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()
      FROM (SELECT) AS one LEFT JOIN pg_stat_replication ON replay_lsn IS NOT NULL \
      AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
 
-/// The physical standbys that a commit does not wait for. A role without the privilege sees all, but not their state.
-const ASYNCHRONOUS: &str = "SELECT string_agg(format('`%s`', application_name), ', ' ORDER BY application_name) AS names, \
-     count(*) - count(state) AS hidden, quote_ident(current_user) AS role FROM pg_stat_replication \
-     WHERE (state IS NULL OR replay_lsn IS NOT NULL \
-         AND (sync_state NOT IN ('sync', 'quorum') OR current_setting('synchronous_commit') IN ('off', 'local'))) \
-     AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
+/// Makes the open transaction wait at least for the local disk.
+pub(super) const FLUSH_COMMIT: &str = "CASE current_setting('synchronous_commit') \
+     WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END";
+
+/// Finds the physical standbys that a commit does not wait for.
+///
+/// A role without the privilege sees every client, but not its state. It knows that none is synchronous if the settings
+/// name none, and can tell backups only by their names and their progress.
+const ASYNCHRONOUS: &str = "SELECT \
+         string_agg(format('`%s`', application_name), ', ' ORDER BY application_name) \
+             FILTER (WHERE waits_for_none OR sync_state NOT IN ('sync', 'quorum')) AS names, \
+         count(*) - count(state) AS hidden, quote_ident(current_user) AS role \
+     FROM pg_stat_replication, (SELECT current_setting('synchronous_standby_names') = '' \
+         OR current_setting('synchronous_commit') IN ('off', 'local')) AS settings (waits_for_none) \
+     WHERE CASE WHEN state IS NOT NULL THEN replay_lsn IS NOT NULL \
+             ELSE application_name !~ '^(pg_basebackup|pg_receivewal|barman_)' \
+                 AND pid NOT IN (SELECT pid FROM pg_stat_progress_basebackup) END \
+         AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
 
 impl Replicating for Postgres {
     const HAS_BARRIER: bool = true;
@@ -65,7 +76,9 @@ impl Replicating for Postgres {
 
     async fn flush(conn: &mut PgConnection, statements: &Statements) -> sqlx::Result<Server> {
         let level = text(&*statements.synchronous_commit).to_string();
-        let writing = format!("SET LOCAL synchronous_commit = {level}; {WRITE_WAL}; {IDENTIFY}");
+        let writing = format!(
+            "SET LOCAL synchronous_commit = {level}; {WRITE_WAL}; {IDENTIFY}, {FLUSH_COMMIT}"
+        );
         let flush = match statements.behind_pooler {
             true => format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {writing}"),
             false => format!("BEGIN ISOLATION LEVEL READ COMMITTED; {writing}; COMMIT"),
@@ -93,18 +106,20 @@ impl Replicating for Postgres {
             return Ok(Some(Finding::failover_not_checked(why)));
         }
         let standbys = one_row::<Self>(conn, ASYNCHRONOUS).await?;
-        if standbys.flag("hidden")? {
-            let why = format!(
-                "run `GRANT pg_read_all_stats TO {}`",
-                standbys.text("role")?
-            );
-            return Ok(Some(Finding::failover_not_checked(&why)));
-        }
-        let remedy = format!(
-            "set `.durability(Durability::standbys(1))` for {exposed}, or promote only synchronous standbys"
+        let grant = format!(
+            "run `GRANT pg_read_all_stats TO {}`",
+            standbys.text("role")?
         );
-        let names = standbys.optional_text("names")?;
-        Ok(names.map(|names| Finding::lossy_failover(&format!("the standbys {names}"), &remedy)))
+        let is_hidden = standbys.flag("hidden")?;
+        let Some(names) = standbys.optional_text("names")? else {
+            return Ok(is_hidden.then(|| Finding::failover_not_checked(&grant)));
+        };
+        let mut remedy = format!("set `.durability(Durability::standbys(1))` for {exposed}");
+        if is_hidden {
+            remedy += &format!(" and {grant}");
+        }
+        let standbys = format!("the standbys {names}");
+        Ok(Some(Finding::lossy_failover(&standbys, &remedy)))
     }
 
     async fn replication(
@@ -132,14 +147,14 @@ impl Replicating for Postgres {
     }
 }
 
-/// Returns a `jsonb` constant in which `-> a ->> b` is the stronger of two [`LEVELS`].
+/// Returns a `jsonb` constant in which `-> a ->> b` is the stronger of two [`LEVELS`], and never `off`.
 ///
 /// The fence compares them on the server, because a reload of its configuration can change the pool's level. This
 /// lookup is about 3 µs faster than comparing positions in an array.
 pub(super) fn stronger_level() -> String {
     let rows = list(0..LEVELS.len(), |a| {
         let row = list(0..LEVELS.len(), |b| {
-            format!(r#""{}":"{}""#, LEVELS[b], LEVELS[a.max(b)])
+            format!(r#""{}":"{}""#, LEVELS[b], LEVELS[a.max(b).max(1)])
         });
         format!(r#""{}":{{{row}}}"#, LEVELS[a])
     });

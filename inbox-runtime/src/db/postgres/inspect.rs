@@ -119,6 +119,7 @@ pub(super) async fn inspect(
     let mut files = SqlFiles::new(SQL_FILES, &names)
         .with("is_blocking", IS_BLOCKING)
         .with("unless_read_only", &unless_read_only)
+        .with("flush_commit", durability::FLUSH_COMMIT)
         .with("role", &role)
         .with("is_local", &is_local)
         .with("stronger_level", &stronger_level)
@@ -259,12 +260,6 @@ impl Settings {
         if self.in_recovery {
             findings.push(Finding::cannot_write(
                 "the server is a standby in recovery, but the inbox must write; connect the pool to the primary",
-            ));
-        }
-        if self.synchronous_commit == "off" && !options.waits_for_standbys && !has_citus {
-            findings.push(Finding::warning(
-                "synchronous_commit = off: a crash of the server can lose a commit after its message was acked; \
-                 set it to on",
             ));
         }
         if self.fsync == "off" {

@@ -4,8 +4,9 @@ use inbox_core::__internal::Backend as _;
 use inbox_core::schema::Tables;
 use sqlx::{Connection as _, PgConnection, Postgres};
 
+use super::access::revoke_defaults;
 use super::citus::layout::Layout;
-use super::citus::objects::{COLOCATE, TWO_PHASE, script};
+use super::citus::objects::{COLOCATE, TWO_PHASE, functions, script};
 use super::inspect::resolve_schema;
 use super::session::BEGIN_TO_READ;
 use crate::db::driver::query::run;
@@ -53,6 +54,8 @@ pub(super) async fn migrate(
         for file in two_phase.into_iter().chain(colocate) {
             run::<Postgres>(&mut tx, LOCK).await?;
             run::<Postgres>(&mut tx, script(file, &tables)).await?;
+            let objects = functions(&tables).map(|(_, name)| name);
+            run::<Postgres>(&mut tx, revoke_defaults(&objects)).await?;
         }
     }
     tx.commit().await?;

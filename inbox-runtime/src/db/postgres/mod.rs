@@ -13,6 +13,7 @@
 //! Behind a transaction pooler, nothing may outlive a transaction. The worker's settings then follow each BEGIN as
 //! SET LOCAL, and each EXECUTE is replaced with its SQL (`prepared.rs`).
 
+mod access;
 mod blocking_sessions;
 mod citus;
 mod claim;
@@ -94,6 +95,13 @@ impl Storage for Postgres {
         options: &InspectOptions,
     ) -> sqlx::Result<Inspection<Self>> {
         inspect::inspect(conn, tables, options).await
+    }
+
+    async fn check_access(
+        conn: &mut PgConnection,
+        statements: &dialect::Statements,
+    ) -> sqlx::Result<Option<Finding>> {
+        access::check(conn, &statements.tables).await
     }
 
     async fn check_sequences(

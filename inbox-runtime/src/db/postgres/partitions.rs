@@ -22,6 +22,7 @@ use inbox_core::schema::TableKind;
 use sha2::{Digest as _, Sha256};
 use sqlx::{Connection as _, PgConnection, Postgres};
 
+use super::access::revoke_defaults;
 use super::dialect::Statements;
 use super::errors::{DEADLOCK_DETECTED, sqlstate};
 use super::literals::{text, texts};
@@ -498,6 +499,7 @@ async fn create(
     // Citus cannot forward DDL from a query with several statements.
     for statement in [
         format!("CREATE TABLE {name} (LIKE {parent} INCLUDING DEFAULTS INCLUDING CONSTRAINTS)"),
+        revoke_defaults(std::slice::from_ref(&name)),
         format!("ALTER TABLE {name} OWNER TO {owner}"),
         format!("ALTER TABLE {parent} ATTACH PARTITION {name} FOR VALUES FROM ({from}) TO ({to})"),
     ] {

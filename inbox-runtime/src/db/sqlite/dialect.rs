@@ -31,6 +31,8 @@ pub(crate) struct Statements {
     pub(super) claim_timeout: Duration,
     /// The pool's `PRAGMA synchronous`.
     pub(super) synchronous: i64,
+    /// The level at which the inbox commits, because acks and calls rest on its commits.
+    pub(super) durable: i64,
 }
 
 impl Dialect for Sqlite {

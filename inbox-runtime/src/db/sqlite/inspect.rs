@@ -12,6 +12,11 @@ use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT
 use crate::db::startup::schema::check_tables;
 use crate::db::values::letter_status::IS_BLOCKING;
 
+/// The levels of `synchronous` at which a commit survives a power failure: with a WAL, and with a rollback journal,
+/// whose removal must reach the disk too.
+const FULL: i64 = 2;
+const EXTRA: i64 = 3;
+
 const SQLITE_MAX_LENGTH: u64 = 1_000_000_000;
 
 pub(super) async fn inspect(
@@ -44,7 +49,10 @@ pub(super) async fn inspect(
     let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous")
         .fetch_one(&mut *conn)
         .await?;
-    check_settings(conn, synchronous, &mut findings).await?;
+    let journal: String = sqlx::query_scalar("PRAGMA journal_mode")
+        .fetch_one(&mut *conn)
+        .await?;
+    check_settings(conn, &journal, &mut findings).await?;
     let names = TableNames::new::<Sqlite>(tables, "main");
     // RETURNING can refer to the new row only by the unqualified table name.
     let new_claim = names.processed.split_once('.').map_or("", |(_, name)| name);
@@ -60,6 +68,7 @@ pub(super) async fn inspect(
             tables: names,
             claim_timeout: options.claim_timeout,
             synchronous,
+            durable: synchronous.max(if journal == "wal" { FULL } else { EXTRA }),
         }),
         max_payload: (SQLITE_MAX_LENGTH - STATEMENT_OVERHEAD, "the largest row"),
     })
@@ -67,12 +76,9 @@ pub(super) async fn inspect(
 
 async fn check_settings(
     conn: &mut SqliteConnection,
-    synchronous: i64,
+    journal: &str,
     findings: &mut Vec<Finding>,
 ) -> sqlx::Result<()> {
-    let journal: String = sqlx::query_scalar("PRAGMA journal_mode")
-        .fetch_one(&mut *conn)
-        .await?;
     if journal == "off" {
         findings.push(Finding::problem(
             "journal_mode = off: a failed handler's changes cannot be rolled back; set it to wal",
@@ -95,18 +101,6 @@ async fn check_settings(
     if locking == "exclusive" {
         findings.push(Finding::problem(
             "locking_mode = exclusive: one connection would lock all others out of the file; set it to normal",
-            ));
-    }
-    if synchronous < 2 {
-        let name = if synchronous == 1 { "NORMAL" } else { "OFF" };
-        findings.push(Finding::warning(format!(
-            "synchronous = {name}: a power failure can lose a commit after its message was acked; set it to FULL"
-            )));
-    }
-    if journal == "delete" && synchronous == 2 {
-        findings.push(Finding::warning(
-            "journal_mode = delete with synchronous = FULL: a power failure can restore the journal and undo a commit \
-             after its message was acked; set journal_mode to wal, or synchronous to EXTRA",
             ));
     }
     Ok(())

@@ -100,6 +100,8 @@ impl Sessions for Sqlite {
     async fn reset(backend: &mut Backend<Self>) -> sqlx::Result<()> {
         Self::roll_back(backend).await?;
         replace_busy_timeout(backend.tx.conn(), backend.state.busy_timeout).await?;
+        let restore = format!("PRAGMA synchronous = {}", backend.statements.synchronous);
+        run::<Self>(backend.tx.conn(), restore).await?;
         let mut handle = backend.tx.conn().lock_handle().await?;
         handle.remove_commit_hook();
         handle.remove_rollback_hook();
@@ -108,18 +110,11 @@ impl Sessions for Sqlite {
     }
 
     async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
-        // `synchronous` cannot change inside a transaction, so setting it here decides the durability of the commit.
-        // IMMEDIATE, because a reader that starts to write can fail with SQLITE_BUSY_SNAPSHOT, which waiting cannot
-        // fix.
-        let text = format!(
-            "PRAGMA busy_timeout = {}; PRAGMA synchronous = {}; BEGIN IMMEDIATE",
-            begin.lock_timeout.as_millis(),
-            backend.statements.synchronous
-        );
-        begin_counted::<Self>(backend.tx.conn(), text).await?;
-        let flags = &backend.state.flags;
-        flags.is_rolled_back.store(false, Ordering::Release);
-        Ok(())
+        begin_at(backend, begin, backend.statements.durable).await
+    }
+
+    async fn begin_lease(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
+        begin_at(backend, begin, backend.statements.synchronous).await
     }
 
     async fn commit(backend: &mut Backend<Self>) -> sqlx::Result<()> {
@@ -139,6 +134,23 @@ impl Sessions for Sqlite {
         state.flags.is_interrupted.store(true, Ordering::Release);
         None
     }
+}
+
+async fn begin_at(
+    backend: &mut Backend<Sqlite>,
+    begin: &Begin,
+    synchronous: i64,
+) -> sqlx::Result<()> {
+    // `synchronous` cannot change inside a transaction, so setting it here decides the durability of the commit.
+    // IMMEDIATE, because a reader that starts to write can fail with SQLITE_BUSY_SNAPSHOT, which waiting cannot fix.
+    let text = format!(
+        "PRAGMA busy_timeout = {}; PRAGMA synchronous = {synchronous}; BEGIN IMMEDIATE",
+        begin.lock_timeout.as_millis(),
+    );
+    begin_counted::<Sqlite>(backend.tx.conn(), text).await?;
+    let flags = &backend.state.flags;
+    flags.is_rolled_back.store(false, Ordering::Release);
+    Ok(())
 }
 
 /// Sets how long the connection waits for the file, and returns the previous value.

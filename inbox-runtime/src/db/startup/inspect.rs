@@ -57,11 +57,19 @@ impl Finding {
         })
     }
 
-    /// Warns that commits do not wait for `standbys`.
+    /// Reports something that can lose or leak data, and that only the user can change or accept.
+    pub(in crate::db) fn risk(text: String) -> Self {
+        Self {
+            severity: Severity::Risk,
+            text,
+        }
+    }
+
+    /// Reports that commits do not wait for `standbys`.
     pub(in crate::db) fn lossy_failover(standbys: &str, remedy: &str) -> Self {
-        Self::warning(format!(
-            "commits do not wait for {standbys}: a failover loses the effects of the latest messages, which were \
-             acknowledged and are not redelivered; {remedy}"
+        Self::risk(format!(
+            "commits do not wait for {standbys}, so a failover loses the latest acknowledged messages; {remedy}, or \
+             accept that with `.durability(Durability::primary())`"
         ))
     }
 
@@ -103,6 +111,8 @@ pub(super) fn some_of(names: &[String]) -> Option<String> {
 pub(crate) enum Severity {
     /// The finding is logged, and the inbox starts.
     Warning,
+    /// A new installation does not start, and one that already runs raises an alert.
+    Risk,
     /// The inbox does not start, but an `Admin` opens. The database then rejects its changes.
     CannotWrite,
     /// Neither an inbox nor an `Admin` starts.

@@ -112,7 +112,11 @@ pub(crate) fn migrations<'a, Db: Dialect>(
             }
         })
     };
-    let files = files.iter().map(move |sql| replace_words(sql, &rename));
+    // Only the first migration creates tables.
+    let mut closing = Db::close_new_tables(tables).map(|sql| format!("\n{sql};\n"));
+    let files = files
+        .iter()
+        .map(move |sql| replace_words(sql, &rename) + &closing.take().unwrap_or_default());
     MIGRATIONS.into_iter().zip(files)
 }
 

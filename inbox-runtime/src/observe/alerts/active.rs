@@ -97,6 +97,11 @@ impl Alerts {
         self.raise_fault(kind, detail.cause(error));
     }
 
+    pub(crate) fn is_raised(&self, kind: AlertKind) -> bool {
+        let entries = self.lock();
+        entries.get(&self.key(kind)).is_some_and(Entry::is_active)
+    }
+
     /// Returns the active alerts of all subjects.
     pub(crate) fn all(&self) -> Vec<Alert> {
         self.lock()

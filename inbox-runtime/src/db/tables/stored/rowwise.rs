@@ -71,7 +71,7 @@ pub(in crate::db) async fn lease_rowwise<Db: Storing>(
     terms: &LeaseTerms<'_>,
 ) -> sqlx::Result<Vec<LeasedMessage>> {
     let nonce = Nonce::new();
-    Db::begin(backend, terms.begin).await?;
+    Db::begin_lease(backend, terms.begin).await?;
     let (conn, statements) = backend.parts();
     if !terms.finished.is_empty() {
         StoredRows::<Db>::new(conn, statements)

@@ -1,0 +1,121 @@
+//! Setups of a server that can lose or leak data, and that only the user can change or accept.
+//!
+//! A new installation is refused. One that already runs gets an alert instead, so that a change to a server, such as a
+//! new replica, cannot stop its next restart.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use inbox_core::__internal::with_causes;
+use sqlx::Pool;
+
+use crate::connection::{ConnectionGuard, STATEMENT_LIMIT, read, with_timeout};
+use crate::context::Context;
+use crate::db::{ConsumerRows, Finding, InboxDatabase, RelayRow, RelayRows, Severity};
+use crate::observe::{AlertDetail, AlertKind, Alerts};
+
+/// How often a process that has the database's alert looks whether its cause is gone.
+const RECHECK_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Returns `true` if no consumer and no relay is on record. The error is a startup problem.
+pub(crate) async fn is_new_installation<Db: InboxDatabase>(
+    pool: &Pool<Db>,
+    statements: &Db::Statements,
+) -> Result<bool, String> {
+    let reading = read(pool, statements, |conn, statements| {
+        Box::pin(async move {
+            let consumers = ConsumerRows::<Db>::new(conn, *statements).all().await?;
+            let relay = RelayRows::<Db>::new(conn, *statements).get().await?;
+            Ok(consumers.is_empty() && relay == RelayRow::default())
+        })
+    });
+    let is_new = with_timeout(STATEMENT_LIMIT, "reading the records", reading).await;
+    is_new.map_err(|error| format!("the records cannot be read: {}", with_causes(&error)))
+}
+
+/// Raises the alert of a subject, or clears it if there are no `risks`. Each of those ends with its remedy.
+pub(crate) fn report_risks(alerts: &Alerts, server: &str, risks: &[String]) {
+    let detail = (!risks.is_empty()).then(|| {
+        AlertDetail::new(format!("the setup of {server} is unsafe")).cause(risks.join(". Also, "))
+    });
+    alerts.set(AlertKind::UnsafeSetup, detail);
+}
+
+/// The checks of the database's replicas and privileges.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DatabaseRisks {
+    /// Set if the application has stated its durability, so that its replicas need no check.
+    pub(crate) has_durability: bool,
+}
+
+impl DatabaseRisks {
+    /// Returns the risks, and a warning if the replicas could not be checked.
+    pub(crate) async fn find<Db: InboxDatabase>(
+        self,
+        pool: &Pool<Db>,
+        statements: &Db::Statements,
+    ) -> sqlx::Result<Vec<Finding>> {
+        let checking = async {
+            let mut conn = ConnectionGuard::acquire(pool).await?;
+            let mut findings = Vec::from_iter(Db::check_access(&mut conn.conn, statements).await?);
+            if !self.has_durability {
+                findings.extend(match Db::check_failover(&mut conn.conn, statements).await {
+                    Err(sqlx::Error::Database(error)) => {
+                        Some(Finding::failover_not_checked(error.message()))
+                    }
+                    checked => checked?,
+                });
+            }
+            conn.done();
+            Ok(findings)
+        };
+        with_timeout(
+            STATEMENT_LIMIT,
+            "checking the replicas and privileges",
+            checking,
+        )
+        .await
+    }
+
+    /// Logs the warnings, and returns the risks. The error is a startup problem.
+    pub(crate) async fn at_startup<Db: InboxDatabase>(
+        self,
+        pool: &Pool<Db>,
+        statements: &Db::Statements,
+    ) -> Result<Vec<String>, String> {
+        let findings = self.find(pool, statements).await;
+        let findings = findings.map_err(|error| {
+            format!("the database cannot be inspected: {}", with_causes(&error))
+        })?;
+        for warning in findings.iter().filter(|it| it.severity != Severity::Risk) {
+            tracing::warn!(database = Db::NAME, "{}", warning.text);
+        }
+        Ok(risks_among(findings))
+    }
+
+    /// Keeps the alert from the startup up to date, until its cause is gone or the inbox stops.
+    pub(crate) async fn watch<Db: InboxDatabase>(self, cx: Arc<Context<Db>>) {
+        let (alerts, statements) = (cx.monitor.alerts(), cx.session_config.statements());
+        let watching = async {
+            while alerts.is_raised(AlertKind::UnsafeSetup) {
+                tokio::time::sleep(RECHECK_INTERVAL).await;
+                // A check that fails has not passed, so the alert stays.
+                if let Ok(findings) = self.find(&cx.pool, statements).await {
+                    Self::report(alerts, &risks_among(findings));
+                }
+            }
+        };
+        cx.unless_stopped(watching).await;
+    }
+
+    pub(crate) fn report(alerts: &Alerts, risks: &[String]) {
+        report_risks(alerts, "the database", risks);
+    }
+}
+
+fn risks_among(findings: Vec<Finding>) -> Vec<String> {
+    let risks = findings
+        .into_iter()
+        .filter(|it| it.severity == Severity::Risk);
+    risks.map(|it| it.text).collect()
+}
