@@ -18,7 +18,7 @@ use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
 use crate::dispatch::{Dispatcher, Job, nack, run_worker};
 use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
-use crate::outbox::Relay;
+use crate::outbox::{Relay, risk};
 use crate::process::Registered;
 use crate::records::{ConsumerRecords, DatabaseRisks};
 use crate::reports::Reporter;
@@ -301,6 +301,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
             tasks.push(spawn(receiver.run(Arc::clone(dispatcher))));
         }
         tasks.push(spawn(Arc::clone(&cx.barrier).watch(cx.stop.clone())));
+        let publisher = self.relay.as_ref().and_then(Relay::publisher);
+        tasks.extend(publisher.map(|it| spawn(risk::watch(Arc::clone(cx), it))));
         let handlers_ended = CancellationToken::new();
         tasks.extend(self.relay.map(|relay| {
             spawn(relay.run(

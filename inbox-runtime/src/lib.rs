@@ -188,8 +188,8 @@ pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::adapter::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-        Gap, Peer, Purpose, QueueDepth, Reservation, Settle, SettleError, SettleToken, Source,
-        SourceError,
+        Gap, Peer, PublishRisk, Purpose, QueueDepth, Reservation, Settle, SettleError, SettleToken,
+        Source, SourceError,
     };
 }
 

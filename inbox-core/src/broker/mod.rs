@@ -15,7 +15,7 @@ pub use delivery::Delivery;
 pub use depth::QueueDepth;
 pub use gap::Gap;
 pub use peer::Peer;
-pub use publisher::{PublishError, Publisher};
+pub use publisher::{PublishError, PublishRisk, Publisher};
 pub use reservation::Reservation;
 pub use settle::{Disposition, Settle, SettleError, SettleToken};
 pub use source::{Assignment, Deliveries, Purpose, Source, SourceError};

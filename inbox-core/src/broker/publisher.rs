@@ -1,5 +1,7 @@
 //! Sending messages to a broker.
 
+use std::fmt;
+
 use async_trait::async_trait;
 use futures_util::future::join_all;
 
@@ -79,6 +81,28 @@ pub trait Publisher: Send + Sync {
         Vec::new()
     }
 
+    /// Asks the broker whether it could lose a message that it has confirmed.
+    ///
+    /// A relay calls this every five poll intervals, and has an alert while there is a risk. `build()` also calls it
+    /// for a new installation. The default implementation returns `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the broker cannot be reached. The alert then stays as it is.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(publisher: impl inbox_core::adapter::Publisher) -> Result<(), inbox_core::BoxError> {
+    /// if let Some(risk) = publisher.risk().await? {
+    ///     eprintln!("warning: {risk}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    async fn risk(&self) -> Result<Option<PublishRisk>, BoxError> {
+        Ok(None)
+    }
+
     /// Validates a message without contacting the broker. The default implementation accepts every message.
     ///
     /// # Errors
@@ -106,6 +130,33 @@ pub trait Publisher: Send + Sync {
             results.extend(confirms.await);
         }
         results
+    }
+}
+
+/// A way in which a broker could lose confirmed messages, as returned by [`Publisher::risk`].
+///
+/// The text says what is wrong, and ends with the remedy.
+///
+/// # Examples
+///
+/// ```
+/// # use inbox_core::adapter::PublishRisk;
+/// let risk = PublishRisk::Volatile("the queue is kept only in memory; declare it as durable".to_owned());
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PublishRisk {
+    /// The broker is known to lose messages in a crash. `build()` fails for a new installation, which has no consumer
+    /// or relay on record. Any other gets an alert.
+    Volatile(String),
+    /// A replica is missing, or a check is denied. This only raises an alert.
+    Degraded(String),
+}
+
+impl fmt::Display for PublishRisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Volatile(text) | Self::Degraded(text)) = self;
+        f.write_str(text)
     }
 }
 

@@ -7,6 +7,7 @@ pub(crate) mod local;
 mod outcome;
 mod resends;
 mod rests;
+pub(crate) mod risk;
 mod round;
 mod schedule;
 mod send;

@@ -86,6 +86,10 @@ impl Sender {
         }
     }
 
+    pub(super) fn publisher(&self) -> Option<Arc<dyn Publisher>> {
+        self.publisher.clone()
+    }
+
     pub(super) const fn has_publisher(&self) -> bool {
         self.publisher.is_some()
     }

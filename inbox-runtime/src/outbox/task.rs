@@ -62,6 +62,10 @@ impl Relay {
         }
     }
 
+    pub(crate) fn publisher(&self) -> Option<Arc<dyn Publisher>> {
+        self.sender.publisher()
+    }
+
     /// Runs until the last handler has ended, then flushes the outbox.
     pub(crate) async fn run<Db: InboxDatabase>(
         self,

@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Starts the services on a replicated queue. Also returns the name of the node that leads it.
-    async fn start_services(self, servers: &OwnServer, fault: Fault) -> (Pair, &'static str) {
+    async fn start_services(self, servers: &OwnServer) -> (Pair, &'static str) {
         match self {
             Self::RabbitMq => {
                 let urls = servers.url("RABBITMQ_CLUSTER");
@@ -94,15 +94,8 @@ impl Cluster {
             Self::Sentinel => {
                 let key = redis::TestStream::on(servers.url("REDIS1_URL")).await.key;
                 let broker = Redis::new(servers.url("REDIS_SENTINELS")).sentinel("inbox");
-                // Waiting for both replicas would pause sending until the node returns. One is enough if the primary
-                // stops, because the sentinels then promote the replica that has the most.
-                let replicas = if fault == Fault::PlannedFailover {
-                    2
-                } else {
-                    1
-                };
-                let publisher = broker.publisher().wait_for_replicas(replicas);
-                let pair = Pair::start(broker.stream(&key, redis::GROUP), publisher, &key, RATE);
+                let source = broker.stream(&key, redis::GROUP);
+                let pair = Pair::start(source, broker.publisher(), &key, RATE);
                 (Box::pin(pair).await, "redis1")
             }
         }
@@ -150,7 +143,7 @@ async fn run_one(cluster: Cluster, fault: Fault) -> (String, bool) {
     let folder = PathBuf::from(environment("INBOX_SOAK_SERVERS")).join("cluster");
     let servers = OwnServer::lent(cluster.name(), &folder);
     block_in_place(|| servers.again());
-    let (mut pair, leader) = Box::pin(cluster.start_services(&servers, fault)).await;
+    let (mut pair, leader) = Box::pin(cluster.start_services(&servers)).await;
     let interruption = Box::pin(inject(fault, leader, &folder, &pair)).await;
     let drained = pair.drain().await;
     let mut verdict = Box::pin(pair.judge()).await;

@@ -17,7 +17,7 @@ pub(crate) const NAMES: &str = "\
 --broker rabbitmq   at AMQP_URL; the default
 --broker kafka      at KAFKA_BROKERS; build with --features kafka
 --broker nats       at NATS_URL
---broker redis      at REDIS_URL
+--broker redis      at REDIS_URL, with `appendonly yes`
 --broker sqs        an emulator at SQS_ENDPOINT; build with --features sqs
 --broker webhooks   no broker; HTTP requests to WEBHOOK_ADDRESS, signed with WEBHOOK_SECRET
 ";

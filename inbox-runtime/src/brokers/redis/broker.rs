@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use inbox_core::BoxError;
 use inbox_core::adapter::SourceError;
 use redis::aio::MultiplexedConnection;
@@ -12,13 +13,17 @@ use redis::{
     RedisResult,
 };
 
-use super::sentinel::find_primary;
+use super::sentinel::{View, find_primary, is_replaced};
+use super::server::{ServerInfo, is_denied};
 use crate::brokers::endpoint::{
     Credentials, Endpoint, Locator, ONLY_NATS, check_escaping, redacted, urls,
 };
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a publish waits for a sentinel, which may be down.
+const SENTINEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The connection settings for a Redis (7 or later) or Valkey server.
 ///
@@ -39,10 +44,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Durability
 ///
-/// Redis confirms a write before a replica has it, so **a failover can lose the newest entries even though they were
-/// confirmed**. To prevent that, use [`wait_for_replicas`](super::RedisPublisher::wait_for_replicas), or follow `XADD`
-/// with `WAIT` in other clients. A power failure also loses recent entries unless you set
-/// `appendfsync always`. Without `appendonly yes`, a crash loses everything since the last snapshot.
+/// Redis confirms a write before a replica has it, so a failover can lose the newest entries. The
+/// [publisher](super::RedisPublisher#durability) therefore waits for the replicas. In other clients, follow `XADD` with
+/// `WAIT`. A power failure also loses recent entries unless you set `appendfsync always`.
 ///
 /// Only the producer can resend lost entries, with their original message ids. Resending others too
 /// [moves the source back](crate::guide::sources#moving-a-source-back). Acks can be lost in the same ways. That is
@@ -109,7 +113,7 @@ impl Redis {
     /// Treats the address as a list of sentinels, and connects to the primary that they monitor as `service`.
     ///
     /// Separate the sentinels' URLs with commas, and include their ports. Sources and publishers ask for the primary
-    /// whenever they connect, so they follow a failover. It can still [lose messages](Self#durability).
+    /// whenever they connect, so they follow a failover.
     ///
     /// The first URL has the primary's database, and the credentials for all servers. [`Endpoint::user`] and
     /// [`Endpoint::token`] override them only for the primary, so use those if the sentinels have another password or
@@ -124,7 +128,7 @@ impl Redis {
     /// # use inbox_runtime::brokers::Endpoint;
     /// let sentinels = Endpoint::new("redis://a:26379,redis://b:26379,redis://c:26379");
     /// let broker = Redis::new(sentinels.user("shop", "secret")).sentinel("mymaster");
-    /// let publisher = broker.publisher().wait_for_replicas(2);
+    /// let publisher = broker.publisher();
     /// ```
     #[must_use]
     pub fn sentinel(mut self, service: impl Into<String>) -> Self {
@@ -184,6 +188,54 @@ impl Redis {
                 _ => format!("failed to connect to Redis at {address}: {error}"),
             })
         })
+    }
+
+    /// Fails if the sentinels are replacing the primary that `conn` leads to. Unreachable sentinels have no say.
+    pub(super) async fn check_primary(
+        &self,
+        conn: &mut MultiplexedConnection,
+    ) -> Result<(), SourceError> {
+        let Some(service) = &self.service else {
+            return Ok(());
+        };
+        let info = match redis::cmd("INFO").arg("server").query_async(conn).await {
+            Ok(info) => ServerInfo(info),
+            Err(error) if is_denied(&error) => return Ok(()),
+            Err(error) => return Err(SourceError::new(format!("`INFO` failed: {error}"))),
+        };
+        let views = self.ask_sentinels(service).await.unwrap_or_default();
+        match info.get("run_id").is_some_and(|it| is_replaced(&views, it)) {
+            true => Err(SourceError::new(
+                "the sentinels are replacing the Redis primary",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    async fn ask_sentinels(&self, service: &str) -> Option<Vec<View>> {
+        let Target { nodes, tls, .. } = self.target(&self.locator.endpoint().await.ok()?).ok()?;
+        let login = nodes.first()?.redis_settings().clone();
+        let login = login.set_db(0).set_protocol(ProtocolVersion::RESP2);
+        let asking = nodes.into_iter().map(|node| {
+            let (node, tls) = (node.set_redis_settings(login.clone()), tls.as_ref());
+            tokio::time::timeout(SENTINEL_TIMEOUT, async move {
+                let config = AsyncConnectionConfig::new().set_response_timeout(None);
+                let mut conn = open(node, tls, config).await?;
+                redis::cmd("SENTINEL")
+                    .arg("MASTERS")
+                    .query_async::<Vec<View>>(&mut conn)
+                    .await
+            })
+        });
+        let responses = join_all(asking).await.into_iter();
+        let views = responses
+            .filter_map(|response| response.ok()?.ok())
+            .flatten();
+        Some(
+            views
+                .filter(|view| view.get("name").is_some_and(|it| it == service))
+                .collect(),
+        )
     }
 
     fn target(&self, endpoint: &Endpoint) -> Result<Target, String> {

@@ -6,6 +6,7 @@ mod cluster;
 mod group;
 mod message;
 mod publisher;
+mod replicas;
 mod sentinel;
 mod server;
 mod source;

@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_core::Envelope;
-use inbox_core::adapter::{PublishError, Publisher, SourceError};
+use inbox_core::adapter::{PublishError, PublishRisk, Publisher, SourceError};
+use inbox_core::{BoxError, Envelope};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, RedisResult};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::broker::Redis;
+use super::replicas::{Replicas, wait};
+use super::server::{ServerInfo, is_denied};
 use super::{cluster, message};
 use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, confirm_timeout_problem};
 
@@ -25,7 +27,10 @@ const LARGE_TRIES: usize = 3;
 /// The Pub/Sub channel on which a new connection tests the replicas.
 const PROBE_CHANNEL: &str = "inbox:probe";
 
-/// The response to `XADD`: the entry's id, or `None` if the stream does not exist.
+/// The last part of the remedy for a risk.
+const OR_ACCEPT: &str = "or accept the risk with `.accept_data_loss()` on the publisher";
+
+/// The response to `XADD`, which is the entry's id or `None` if the stream does not exist, or the response to `INFO`.
 type Response = RedisResult<Option<String>>;
 
 /// A [`Publisher`] that adds entries to Redis streams and waits for the server's response.
@@ -37,8 +42,22 @@ type Response = RedisResult<Option<String>>;
 /// The publisher reconnects after an error or a timeout. Clones share the connection. A message over 768 KiB is sent on
 /// a connection of its own, and fails with [`Invalid`](PublishError::Invalid) if it exceeds the server's limits.
 ///
-/// An unconfirmed message counts as not published, although Redis may have added it. Redis can also lose a confirmed
-/// message; see [`wait_for_replicas`](Self::wait_for_replicas).
+/// An unconfirmed message counts as not published, although Redis may have added it.
+///
+/// # Durability
+///
+/// A message counts as published once every replica that is online has it, so that a failover does not lose it. The
+/// Redis user needs `+info +wait` for that. If either is denied, publishing continues, and a relay raises an alert.
+///
+/// If a replica leaves, publishing continues without it, and a relay raises an alert. That lasts until the replica
+/// returns, or for an hour if another one remains. A planned failover looks the same at first, so publishing pauses once:
+/// for 3 seconds with [`Redis::sentinel`], and otherwise for 15. These are a tenth and half of the
+/// [`confirm_timeout`](Self::confirm_timeout). To stop publishing instead, call
+/// [`wait_for_replicas`](Self::wait_for_replicas).
+///
+/// A server with neither `appendonly yes` nor a replica loses messages when it crashes. With a relay to such a server,
+/// `build()` fails for a new installation, and one that has run before gets an alert.
+/// [`accept_data_loss`](Self::accept_data_loss) accepts all of these risks.
 ///
 /// # Examples
 ///
@@ -57,7 +76,9 @@ type Response = RedisResult<Option<String>>;
 pub struct RedisPublisher {
     broker: Redis,
     confirm_timeout: Duration,
-    replicas: u32,
+    min_replicas: u32,
+    accepts_data_loss: bool,
+    replicas: Arc<Mutex<Replicas>>,
     connection: Arc<Mutex<Option<MultiplexedConnection>>>,
 }
 
@@ -75,7 +96,9 @@ impl Redis {
         RedisPublisher {
             broker: self.clone(),
             confirm_timeout: CONFIRM_TIMEOUT,
-            replicas: 0,
+            min_replicas: 0,
+            accepts_data_loss: false,
+            replicas: Arc::default(),
             connection: Arc::default(),
         }
     }
@@ -97,27 +120,44 @@ impl RedisPublisher {
         self
     }
 
-    /// Sets how many replicas must have a message before it counts as published. Defaults to 0.
+    /// Stops publishing while fewer than `count` replicas have a message. Defaults to 0.
     ///
-    /// **Pass the number of all replicas that can be promoted.** With fewer, a failover can promote one that lacks the
-    /// message. Publishing then pauses while any of the servers is down, including a former primary.
+    /// This is a minimum. The publisher also waits for [any others that are online](Self#durability).
     ///
     /// If too few replicas respond within a tenth of the [`confirm_timeout`](Self::confirm_timeout), publishing fails
     /// with [`Failed`](PublishError::Failed). The entry stays in the stream, but retries add no copies until the
     /// replicas respond again. A relay retries indefinitely, and raises an alert once the outbox lags by a minute.
     ///
-    /// This adds a `WAIT` to each batch. The Redis user needs `+wait +publish &inbox:probe`.
+    /// The Redis user also needs `+publish &inbox:probe`.
     ///
     /// # Examples
     ///
     /// ```
     /// # fn example(broker: inbox_runtime::brokers::redis::Redis) {
-    /// let publisher = broker.publisher().wait_for_replicas(2);
+    /// let publisher = broker.publisher().wait_for_replicas(1);
     /// # }
     /// ```
     #[must_use]
     pub const fn wait_for_replicas(mut self, count: u32) -> Self {
-        self.replicas = count;
+        self.min_replicas = count;
+        self
+    }
+
+    /// Accepts that a crash or a failover of Redis can lose published messages. By default, that is not accepted.
+    ///
+    /// The publisher then waits only for the count of [`wait_for_replicas`](Self::wait_for_replicas), and a relay
+    /// neither rejects the server nor raises [alerts about it](Self#durability). Use this in development, or if your
+    /// provider makes writes durable in another way.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::brokers::redis::Redis;
+    /// let publisher = Redis::new("redis://localhost").publisher().accept_data_loss();
+    /// ```
+    #[must_use]
+    pub const fn accept_data_loss(mut self) -> Self {
+        self.accepts_data_loss = true;
         self
     }
 
@@ -128,7 +168,7 @@ impl RedisPublisher {
         if is_node.map_err(no_response)? {
             return Err(SourceError::new(cluster::REMEDY));
         }
-        if self.replicas > 0 {
+        if self.min_replicas > 0 {
             // Without a write, `WAIT` also counts a frozen replica. `PUBLISH` is replicated, and stores nothing.
             let probe = redis::cmd("PUBLISH")
                 .arg((PROBE_CHANNEL, ""))
@@ -139,30 +179,78 @@ impl RedisPublisher {
                     "cannot test the replicas with `PUBLISH {PROBE_CHANNEL}`: {error}"
                 ))
             })?;
-            self.replicate(&mut conn).await?;
+            self.wait_for_minimum(&mut conn).await?;
         }
         Ok(conn)
     }
 
     /// Waits until enough replicas have everything that `conn` wrote. `WAIT` ignores the writes of other connections.
-    async fn replicate(&self, conn: &mut MultiplexedConnection) -> Result<(), SourceError> {
-        let required = self.replicas;
-        if required == 0 {
-            return Ok(());
-        }
-        // Zero would wait forever.
-        let millis = (self.confirm_timeout.as_millis() / 10).clamp(1, u32::MAX.into());
-        let found: RedisResult<u32> = redis::cmd("WAIT")
-            .arg((required, millis))
-            .query_async(conn)
-            .await;
-        match found {
+    async fn wait_for_minimum(&self, conn: &mut MultiplexedConnection) -> Result<(), SourceError> {
+        let (required, limit) = (self.min_replicas, self.confirm_timeout / 10);
+        match wait(conn, required, limit).await {
             Ok(found) if found >= required => Ok(()),
             Ok(found) => Err(SourceError::new(format!(
-                "only {found} of {required} Redis replicas responded within {millis} ms; restore the others, or lower \
+                "only {found} of {required} Redis replicas responded within {limit:?}; restore the others, or lower \
                  `wait_for_replicas`"
             ))),
             Err(error) => Err(SourceError::new(format!("`WAIT` failed: {error}"))),
+        }
+    }
+
+    /// Waits for the replicas. `info` is the response to [`replication`], which `conn` ran after its writes.
+    async fn replicate(
+        &self,
+        conn: &mut MultiplexedConnection,
+        info: Option<Response>,
+    ) -> Result<(), SourceError> {
+        self.wait_for_minimum(conn).await?;
+        let Some(info) = info.map(readable).transpose()?.flatten() else {
+            return Ok(());
+        };
+        // `WAIT` blocks the connection anyway. With this lock, only one batch waits for a replica that has left.
+        let mut replicas = self.replicas.lock().await;
+        let confirming = replicas.confirm(&self.broker, conn, &info, self.confirm_timeout);
+        Box::pin(confirming).await
+    }
+
+    async fn find_risk(&self) -> Result<Option<PublishRisk>, SourceError> {
+        let mut conn = self.connection().await?;
+        let denied = |what: &str| {
+            Some(PublishRisk::Degraded(format!(
+                "Redis denies {what}, so the publisher cannot wait for the replicas that are online; grant \
+                 `+info +wait`, {OR_ACCEPT}"
+            )))
+        };
+        let Some(info) = readable(redis::cmd("INFO").query_async(&mut conn).await)? else {
+            return Ok(denied("`INFO`"));
+        };
+        if info.get("role") == Some("slave") {
+            return Err(SourceError::new("the Redis server is a replica"));
+        }
+        let shortage = self.replicas.lock().await.shortage(&info);
+        let has_replicas = info.get("connected_slaves").map(|count| count != "0");
+        match (has_replicas, info.get("aof_enabled")) {
+            (Some(false), Some("0")) => {
+                return Ok(Some(PublishRisk::Volatile(format!(
+                    "Redis has neither an append-only file nor a replica, so a crash loses messages that were marked \
+                     as sent; set `appendonly yes`, {OR_ACCEPT}"
+                ))));
+            }
+            (None, _) | (Some(false), None) => return Ok(denied("parts of `INFO`")),
+            (Some(false), Some(_)) => {}
+            // This `WAIT` returns immediately.
+            (Some(true), _) => match redis::cmd("WAIT").arg((0, 1)).exec_async(&mut conn).await {
+                Err(error) if is_denied(&error) => return Ok(denied("`WAIT`")),
+                waited => waited.map_err(no_response)?,
+            },
+        }
+        Ok(shortage.map(PublishRisk::Degraded))
+    }
+
+    /// Makes the next call reconnect. If the lock is taken, its holder is either connecting or about to fail too.
+    fn disconnect(&self) {
+        if let Ok(mut slot) = self.connection.try_lock() {
+            *slot = None;
         }
     }
 
@@ -174,7 +262,11 @@ impl RedisPublisher {
         }
     }
 
-    async fn query(&self, adds: &Pipeline) -> Result<Vec<Response>, SourceError> {
+    async fn query(&self, mut adds: Pipeline) -> Result<Vec<Response>, SourceError> {
+        let count = adds.len();
+        if !self.accepts_data_loss {
+            adds.add_command(replication());
+        }
         let mut conn = self.connection().await?;
         let mut responses = adds.query_async(&mut conn).await;
         // redis 1.8 only notices a closed idle connection when it uses it. At worst, the retry adds duplicates.
@@ -186,31 +278,32 @@ impl RedisPublisher {
             conn = self.connection().await?;
             responses = adds.query_async(&mut conn).await;
         }
-        let responses = responses.map_err(no_response)?;
-        self.replicate(&mut conn).await?;
+        let mut responses: Vec<Response> = responses.map_err(no_response)?;
+        let info = responses.split_off(count.min(responses.len())).pop();
+        if responses.iter().any(|it| matches!(it, Ok(Some(_)))) {
+            self.replicate(&mut conn, info).await?;
+        }
         Ok(responses)
     }
 
     /// Adds entries in one round trip, on the shared connection.
-    async fn add_all(&self, adds: &Pipeline) -> Vec<Result<(), Unpublished>> {
-        if adds.is_empty() {
+    async fn add_all(&self, adds: Pipeline) -> Vec<Result<(), Unpublished>> {
+        let count = adds.len();
+        if count == 0 {
             return Vec::new();
         }
         let responses = timeout(self.confirm_timeout, self.query(adds)).await;
         let responses = responses.unwrap_or_else(|_| Err(self.timed_out()));
         let results: Vec<Result<(), Unpublished>> = match responses.map_err(Arc::new) {
             Ok(responses) => responses.into_iter().map(confirmed).collect(),
-            Err(error) => (0..adds.len()).map(|_| Err(error.clone().into())).collect(),
+            Err(error) => (0..count).map(|_| Err(error.clone().into())).collect(),
         };
-        // Reconnect after a timeout, and after a failover, when the old primary stays connected but rejects writes. If
-        // the lock is taken, its holder is either connecting or about to fail too.
+        // Reconnect after a timeout, and after a failover, when the old primary stays connected but rejects writes.
         let has_failed = |result: &Result<(), Unpublished>| {
             !matches!(result, Ok(()) | Err(Unpublished::Unroutable(_)))
         };
-        if results.iter().any(has_failed)
-            && let Ok(mut slot) = self.connection.try_lock()
-        {
-            *slot = None;
+        if results.iter().any(has_failed) {
+            self.disconnect();
         }
         results
     }
@@ -228,7 +321,11 @@ impl RedisPublisher {
                 Err(error) if error.is_connection_dropped() => {}
                 response => {
                     confirmed(response)?;
-                    return Ok(self.replicate(&mut conn).await?);
+                    let info = match self.accepts_data_loss {
+                        true => None,
+                        false => Some(replication().query_async(&mut conn).await),
+                    };
+                    return Ok(self.replicate(&mut conn, info).await?);
                 }
             }
             conn = self.responsive_connection().await?;
@@ -271,6 +368,15 @@ impl Publisher for RedisPublisher {
         problems
     }
 
+    async fn risk(&self) -> Result<Option<PublishRisk>, BoxError> {
+        if self.accepts_data_loss {
+            return Ok(None);
+        }
+        let risk = timeout(self.confirm_timeout, self.find_risk()).await;
+        let risk = risk.unwrap_or_else(|_| Err(self.timed_out()));
+        Ok(risk.inspect_err(|_| self.disconnect())?)
+    }
+
     async fn publish(&self, destination: &str, envelope: &Envelope) -> Result<(), PublishError> {
         let responses = self
             .publish_all(destination, std::slice::from_ref(envelope))
@@ -299,7 +405,8 @@ impl Publisher for RedisPublisher {
                 adds.add_command(add);
             }
         }
-        let mut results = self.add_all(adds.ignore_errors()).await;
+        adds.ignore_errors();
+        let mut results = self.add_all(adds).await;
         for (place, add) in large {
             let result = timeout(self.confirm_timeout, self.add_large(&add)).await;
             let result = result.unwrap_or_else(|_| Err(self.timed_out().into()));
@@ -309,6 +416,21 @@ impl Publisher for RedisPublisher {
             .into_iter()
             .map(|result| result.map_err(|why| why.at(stream)))
             .collect()
+    }
+}
+
+/// Returns the command that lists the replicas.
+fn replication() -> Cmd {
+    let mut info = redis::cmd("INFO");
+    info.arg("replication");
+    info
+}
+
+/// Reads the response to `INFO`. Returns `None` if that is denied.
+fn readable(info: Response) -> Result<Option<ServerInfo>, SourceError> {
+    match info {
+        Err(error) if is_denied(&error) => Ok(None),
+        info => Ok(info.map_err(no_response)?.map(ServerInfo)),
     }
 }
 
@@ -336,7 +458,8 @@ impl fmt::Debug for RedisPublisher {
         f.debug_struct("RedisPublisher")
             .field("broker", &self.broker)
             .field("confirm_timeout", &self.confirm_timeout)
-            .field("replicas", &self.replicas)
+            .field("min_replicas", &self.min_replicas)
+            .field("accepts_data_loss", &self.accepts_data_loss)
             .finish_non_exhaustive()
     }
 }

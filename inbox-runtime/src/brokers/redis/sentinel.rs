@@ -1,14 +1,36 @@
 //! Finds the primary with the client's Sentinel support.
 //!
 //! This happens only when a connection opens. A failover ends the old connections: the sentinels close them when they
-//! demote the primary, and commands time out if it is frozen.
+//! demote the primary, and commands time out if it is frozen. A publisher must know sooner, and asks [`is_replaced`].
 
+use std::collections::HashMap;
 use std::io;
 
 use redis::sentinel::{SentinelClientBuilder, SentinelServerType};
 use redis::{ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisResult};
 
 use crate::brokers::tls::Tls;
+
+/// One sentinel's entry for a service in `SENTINEL MASTERS`.
+pub(super) type View = HashMap<String, String>;
+
+/// Returns `true` if the server with this `run_id` is being replaced as the primary, or has been.
+///
+/// The sentinel that leads a failover names the old primary until the end, with a flag. The others learn of it later,
+/// and the highest epoch wins.
+pub(super) fn is_replaced(views: &[View], run_id: &str) -> bool {
+    let epoch = |view: &View| view.get("config-epoch")?.parse::<u64>().ok();
+    let is_failing_over = |view: &View| {
+        view.get("flags")
+            .is_some_and(|it| it.contains("failover_in_progress"))
+    };
+    let naming_it = || {
+        views
+            .iter()
+            .filter(|view| view.get("runid").is_some_and(|it| it == run_id))
+    };
+    naming_it().any(is_failing_over) || naming_it().map(epoch).max() < views.iter().map(epoch).max()
+}
 
 /// Returns the address of the primary of `service`. The client uses `login` to verify that server's role.
 pub(super) async fn find_primary(
@@ -68,4 +90,29 @@ fn encrypted(client: SentinelClientBuilder, tls: &Tls) -> SentinelClientBuilder 
         .set_client_to_sentinel_certificates(certificates.clone())
         .set_client_to_redis_tls_mode(redis::TlsMode::Secure)
         .set_client_to_redis_certificates(certificates)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_primary_is_replaced_from_the_start_of_a_failover() {
+        let view = |(run_id, epoch, flags): (&str, &str, &str)| {
+            let fields = [("runid", run_id), ("config-epoch", epoch), ("flags", flags)];
+            View::from(fields.map(|(name, value)| (name.to_owned(), value.to_owned())))
+        };
+        let (before, after) = (("old", "9", "master"), ("new", "10", "master"));
+        let leading = ("old", "10", "master,failover_in_progress");
+        for (views, expected) in [
+            ([before, before], [false, true]),
+            ([before, leading], [true, true]),
+            ([after, leading], [true, false]),
+            ([before, after], [true, false]),
+        ] {
+            let replaced = ["old", "new"].map(|server| is_replaced(&views.map(view), server));
+            assert_eq!(replaced, expected, "{views:?}");
+        }
+        assert!(!is_replaced(&[], "old"));
+    }
 }

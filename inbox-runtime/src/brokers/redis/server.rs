@@ -1,14 +1,31 @@
-//! Checks the server's version, eviction policy and persistence. Uses `INFO`, because managed servers forbid `CONFIG`.
+//! Checks the server's version, eviction, persistence and replicas. Uses `INFO`, as managed servers forbid `CONFIG`.
 
 use inbox_core::adapter::BrokerInfo;
+use redis::RedisError;
 
 pub(super) struct ServerInfo(pub(super) String);
 
 impl ServerInfo {
-    fn get(&self, name: &str) -> Option<&str> {
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    /// Returns the position of the primary's last write in the replication stream.
+    pub(super) fn offset(&self) -> u64 {
+        let offset = self.get("master_repl_offset");
+        offset.and_then(|it| it.parse().ok()).unwrap_or(0)
+    }
+
+    /// Counts the replicas that are online and have acknowledged `offset`.
+    pub(super) fn replicas_at(&self, offset: u64) -> u32 {
+        let has_reached = |line: &&str| {
+            let get = |name| line.split(',').find_map(|field| field.strip_prefix(name));
+            let reached = get("offset=").and_then(|it| it.parse().ok()).unwrap_or(0);
+            line.starts_with("slave") && get("state=") == Some("online") && offset <= reached
+        };
+        u32::try_from(self.0.lines().filter(has_reached).count()).unwrap_or(u32::MAX)
     }
 
     pub(super) fn check(&self, mut info: BrokerInfo) -> BrokerInfo {
@@ -54,6 +71,16 @@ impl ServerInfo {
              snapshot; set it to `yes`, unless your provider makes writes durable in another way"
                 .to_owned()
         })
+    }
+}
+
+/// Returns `true` if the user lacks the permission for a command, or the server lacks the command.
+pub(super) fn is_denied(error: &RedisError) -> bool {
+    match error.code() {
+        Some("NOPERM") => true,
+        // A primary that has been demoted responds to `WAIT` with this code too.
+        Some("ERR") => !error.to_string().contains("replica instances"),
+        _ => false,
     }
 }
 

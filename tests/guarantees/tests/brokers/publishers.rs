@@ -130,7 +130,8 @@ async fn a_correct_publisher_starts_without_its_broker() {
         .await;
     assert_starts(Nats::new(format!("nats://guest:a@b@{NOWHERE}")).publisher()).await;
     assert_starts(Redis::new(format!("redis://{NOWHERE}/1")).publisher()).await;
-    assert_starts(Redis::new("redis+unix:///run/redis@1.sock?pass=a@b").publisher()).await;
+    let socket = Redis::new("redis+unix:///run/redis@1.sock?pass=a@b");
+    assert_starts(socket.publisher().accept_data_loss()).await;
     assert_starts(sqs().publisher()).await;
     let login = Endpoint::new(NOWHERE)
         .tls(Tls::new())
