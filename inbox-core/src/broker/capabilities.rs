@@ -14,8 +14,7 @@ pub struct Capabilities {
     /// The maximum delay that the broker can apply to a redelivery.
     ///
     /// The adapter must support every delay from zero to this value, and rounds up if the broker only has fixed
-    /// intervals. The inbox asks only a [sender](Peer::Sender) for a delay. A broker's message waits in memory or in
-    /// the database until it is due.
+    /// intervals. The inbox does not use this for retries, which wait in memory or in the database.
     pub max_delay: Option<Duration>,
     /// Whether a nack counts toward a limit at which the broker drops or moves the message.
     pub counts_nacks: bool,

@@ -5,13 +5,11 @@
 /// | situation | `Broker` | `Sender` |
 /// |---|---|---|
 /// | The message has no id. | dead letter | [rejected](crate::adapter::Settle::reject) |
-/// | The handler fails. | counted and retried | counted and nacked; parked from the fourth attempt |
-/// | The handler asks for a delay. | retried after the delay | parked |
+/// | The handler fails, or asks for a delay. | counted and retried | counted and parked |
 /// | Every message fails permanently. | an enabled circuit breaker opens | processing continues |
 /// | A copy is in flight. | waits | waits, or is nacked |
 ///
-/// A source whose peer is a `Sender` supports an unlimited [delay](crate::adapter::Capabilities::max_delay) and does
-/// not count nacks.
+/// A source whose peer is a `Sender` does not count nacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Peer {

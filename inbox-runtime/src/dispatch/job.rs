@@ -309,7 +309,6 @@ impl<Db: InboxDatabase> Job<Db> {
         DeliveryFacts {
             age: self.receipt.at.elapsed(),
             earlier_deliveries: self.receipt.earlier_deliveries,
-            uncounted_tries: self.history.uncounted_tries,
             is_in_the_way: self.receipt.slot.is_scarce(),
             has_pending_writes: self.has_pending_writes(),
             is_row,

@@ -4,14 +4,7 @@ use std::time::Duration;
 
 use inbox_core::adapter::{Capabilities, Peer};
 
-use crate::backoff::PERSISTENT_AFTER;
 use crate::process::{Cause, DEFAULT_MAX_ATTEMPTS, Fault};
-
-/// The maximum delay for which an HTTP request is kept waiting.
-const MAX_REQUEST_DELAY: Duration = Duration::from_secs(2);
-
-/// A failed request that would wait longer is parked, because its sender may give up.
-const MAX_DELAY_AT_SENDER: Duration = Duration::from_secs(8);
 
 /// Where a message waits if it is not parked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +21,6 @@ pub(super) struct DeliveryFacts {
     /// The time since it arrived.
     pub(super) age: Duration,
     pub(super) earlier_deliveries: u32,
-    pub(super) uncounted_tries: u32,
     /// Whether its source is short of room for other deliveries.
     pub(super) is_in_the_way: bool,
     /// Whether this process holds state that a nack would lose.
@@ -51,7 +43,7 @@ pub(super) fn must_park(
     delivery: DeliveryFacts,
     max_in_memory: Duration,
 ) -> bool {
-    let is_preferred = !delivery.is_row && prefers_database(cause, delay, source.peer, delivery);
+    let is_preferred = !delivery.is_row && prefers_database(cause, source.peer, delivery);
     let fits_memory = delay <= max_in_memory && delay < delivery.time_left(source);
     let fits_elsewhere = fits_memory || fits_source(cause, delay, source, delivery);
     // Once a row's message has a handler and an id, it must wait under them, or it would be routed again.
@@ -69,13 +61,7 @@ pub(super) fn wait_for(
     if matches!(cause, Cause::Aborted | Cause::Rejected) {
         return Wait::Source(None);
     }
-    // A request that is sent again has no history, so its first tries stay here to find out whether a fault lasts.
-    let keeps_history = source.peer != Peer::Broker
-        && matches!(cause, Cause::Fault(_) | Cause::Postponed(_))
-        && delivery.uncounted_tries < PERSISTENT_AFTER
-        && delay <= MAX_REQUEST_DELAY;
-    if fits_source(cause, delay, source, delivery) && !delivery.has_pending_writes && !keeps_history
-    {
+    if fits_source(cause, delay, source, delivery) && !delivery.has_pending_writes {
         return Wait::Source(Some(delay));
     }
     // A long delay is split up, to notice when the delivery is revoked.
@@ -96,15 +82,8 @@ const fn allows_parking(cause: Cause) -> bool {
 }
 
 /// Returns `true` if a message should be parked even though it could wait elsewhere.
-fn prefers_database(cause: Cause, delay: Duration, peer: Peer, delivery: DeliveryFacts) -> bool {
+fn prefers_database(cause: Cause, peer: Peer, delivery: DeliveryFacts) -> bool {
     match cause {
-        // A webhook sender gives up after a few errors, and a delay that the handler asked for is not an error.
-        Cause::Failed {
-            attempts,
-            chose_delay,
-        } if peer == Peer::Sender => {
-            chose_delay || attempts >= DEFAULT_MAX_ATTEMPTS - 1 || delay > MAX_DELAY_AT_SENDER
-        }
         // These last for a while, and operators must be able to see the message.
         Cause::Postponed(Fault::Connection | Fault::Schema | Fault::NotReady | Fault::Deploy) => {
             true
@@ -113,14 +92,15 @@ fn prefers_database(cause: Cause, delay: Duration, peer: Peer, delivery: Deliver
         Cause::Postponed(Fault::Hook) => true,
         // The next message would fail in the same way, and so would parking.
         Cause::Postponed(Fault::Outage) => false,
-        _ => peer == Peer::Broker && delivery.is_in_the_way,
+        // A sender waits for its response, and may never retry.
+        _ => peer == Peer::Sender || delivery.is_in_the_way,
     }
 }
 
-/// Returns `true` if a row can wait in its table, or a request at its sender.
+/// Returns `true` if a row can wait in its table.
 ///
-/// A broker's message never waits at the broker. Later messages would overtake it there, operators could not see it,
-/// and it may count against a limit, such as JetStream's `max_ack_pending`.
+/// No other message waits at its source. Later messages would overtake it there, operators could not see it, and it may
+/// count against a limit, such as JetStream's `max_ack_pending`.
 fn fits_source(
     cause: Cause,
     delay: Duration,
@@ -129,9 +109,7 @@ fn fits_source(
 ) -> bool {
     // Only this process counts these, to notice when they persist.
     let is_counted_here = matches!(cause, Cause::Fault(Fault::Conflict | Fault::Connection));
-    (delivery.is_row || source.peer == Peer::Sender)
-        && !is_counted_here
-        && source.max_delay >= Some(delay)
+    delivery.is_row && !is_counted_here && source.max_delay >= Some(delay)
 }
 
 impl DeliveryFacts {
@@ -186,7 +164,6 @@ mod tests {
 
         let first = DeliveryFacts::default();
         let aged = |age| DeliveryFacts { age: secs(age), ..first };
-        let persistent = DeliveryFacts { uncounted_tries: PERSISTENT_AFTER, ..first };
         let crowding = DeliveryFacts { is_in_the_way: true, ..first };
         let unwritten = DeliveryFacts { has_pending_writes: true, ..first };
         let row = DeliveryFacts { is_row: true, ..first };
@@ -200,7 +177,6 @@ mod tests {
             (failed(1),             6,   counting,  first,      parked),
             (failed(1),             1,   free,      first,      memory(1)),
             (failed(1),             1,   free,      crowding,   parked),
-            (failed(1),             1,   sender,    unwritten,  memory(1)),
             (failed(1),             9,   free,      row,        source(9)),
             (failed(1),             1,   free,      identified, parked),
             (retry_after,           5,   counting,  first,      memory(5)),
@@ -222,14 +198,12 @@ mod tests {
             (Postponed(Deploy),     1,   free,      row,        source(1)),
             (Aborted,               1,   counting,  unwritten,  nacked),
 
-            (failed(3),             1,   sender,    crowding,   source(1)),
-            (failed(4),             1,   sender,    first,      parked),
-            (failed(1),             9,   sender,    first,      parked),
+            (failed(1),             1,   sender,    first,      parked),
             (retry_after,           1,   sender,    first,      parked),
-            (fault(OwnStatement),   2,   sender,    first,      memory(2)),
-            (fault(OwnStatement),   3,   sender,    first,      source(3)),
-            (fault(OwnStatement),   2,   sender,    persistent, source(2)),
-            (InProgressElsewhere,   1,   sender,    first,      source(1)),
+            (Postponed(Conflict),   1,   sender,    first,      parked),
+            (Postponed(Outage),     1,   sender,    first,      memory(1)),
+            (fault(OwnStatement),   3,   sender,    first,      memory(3)),
+            (InProgressElsewhere,   1,   sender,    first,      memory(1)),
             (Rejected,              1,   sender,    first,      nacked),
         ];
         for (cause, delay, from, delivery, expected) in table {

@@ -1,6 +1,7 @@
 //! Requests that wait to be settled, and the assignments that deliver them.
 //!
-//! A request is kept only while its peer waits for the response, so requests do not pile up if the inbox stalls.
+//! A request is kept even if its peer stops waiting for the response, because that peer may never send it again. It
+//! keeps its part of `max_buffered` too, which limits how many pile up if the inbox stalls.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -35,15 +36,21 @@ pub(super) struct Requests {
 
 #[derive(Default)]
 struct State {
-    queued: BTreeMap<u64, (Envelope, oneshot::Sender<Outcome>)>,
+    queued: BTreeMap<u64, (Envelope, Waiting)>,
     delivered: BTreeMap<u64, Delivered>,
     last_delivered: u64,
     /// The number of assignments that still accept requests.
     open_assignments: usize,
 }
 
-struct Delivered {
+struct Waiting {
     peer: oneshot::Sender<Outcome>,
+    /// The request's part of `max_buffered`.
+    _room: OwnedSemaphorePermit,
+}
+
+struct Delivered {
+    waiting: Waiting,
     rejection: Option<String>,
     /// The request's prefetch slot, which also identifies the assignment that owns it.
     slot: OwnedSemaphorePermit,
@@ -52,21 +59,18 @@ struct Delivered {
 impl Requests {
     /// Waits for the disposition, or returns `None` if no assignment is open.
     ///
-    /// Dropping the future withdraws a request that was not delivered yet. A delivered one is not revoked, because a
-    /// sender that has hung up may never send it again.
-    pub(super) async fn submit(&self, envelope: Envelope) -> Option<Outcome> {
+    /// Dropping the future does not withdraw the request.
+    pub(super) async fn submit(
+        &self,
+        envelope: Envelope,
+        room: OwnedSemaphorePermit,
+    ) -> Option<Outcome> {
         let (peer, mut outcome) = oneshot::channel();
-        let (waiting, is_open) = {
+        let (number, is_open) = {
             let mut state = lock(&self.state);
-            let number = next_token().number();
-            state.queued.insert(number, (envelope, peer));
-            (
-                Waiting {
-                    requests: self,
-                    number,
-                },
-                state.open_assignments > 0,
-            )
+            let (number, waiting) = (next_token().number(), Waiting { peer, _room: room });
+            state.queued.insert(number, (envelope, waiting));
+            (number, state.open_assignments > 0)
         };
         self.arrived.notify_waiters();
         if !is_open {
@@ -75,7 +79,7 @@ impl Requests {
             }
             let mut state = lock(&self.state);
             if state.open_assignments == 0 {
-                state.queued.remove(&waiting.number);
+                state.queued.remove(&number);
             }
         }
         outcome.await.ok()
@@ -88,20 +92,6 @@ impl Requests {
             slots: Arc::new(Semaphore::new(prefetch.get().min(Semaphore::MAX_PERMITS))),
         });
         Assignment::new(Box::new(WebhookDeliveries(Arc::clone(&session))), session)
-    }
-}
-
-/// A guard that removes a request when its peer stops waiting.
-struct Waiting<'a> {
-    requests: &'a Requests,
-    number: u64,
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let mut state = lock(&self.requests.state);
-        state.queued.remove(&self.number);
-        state.delivered.remove(&self.number);
     }
 }
 
@@ -133,11 +123,11 @@ impl Deliveries for WebhookDeliveries {
             let arrived = requests.arrived.notified();
             {
                 let mut state = lock(&requests.state);
-                if let Some((number, (envelope, peer))) = state.queued.pop_first() {
+                if let Some((number, (envelope, waiting))) = state.queued.pop_first() {
                     state.delivered.insert(
                         number,
                         Delivered {
-                            peer,
+                            waiting,
                             rejection: None,
                             slot,
                         },
@@ -185,7 +175,7 @@ impl Session {
         drop(state);
         // It is not an error if the peer has disconnected.
         if let Some(request) = request {
-            let _ = request.peer.send((disposition, request.rejection));
+            let _ = request.waiting.peer.send((disposition, request.rejection));
         }
         Ok(())
     }

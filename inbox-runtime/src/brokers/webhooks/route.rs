@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::assignment::Requests;
@@ -32,7 +32,11 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>(
     if !settings.has_valid_path() {
         return Router::new();
     }
-    let room = || Semaphore::new(settings.max_buffered.min(Semaphore::MAX_PERMITS));
+    let room = || {
+        Arc::new(Semaphore::new(
+            settings.max_buffered.min(Semaphore::MAX_PERMITS),
+        ))
+    };
     let route = Arc::new(Route {
         settings: settings.clone(),
         requests,
@@ -50,9 +54,9 @@ struct Route {
     settings: Settings,
     requests: Arc<Requests>,
     /// The byte budget for bodies that are not verified yet.
-    arriving: Semaphore,
+    arriving: Arc<Semaphore>,
     /// The byte budget for requests that wait to be settled.
-    waiting: Semaphore,
+    waiting: Arc<Semaphore>,
 }
 
 impl Route {
@@ -73,8 +77,9 @@ impl Route {
         let envelope = message::envelope(settings, &request, body)?;
 
         let weight = envelope.payload.len().max(MIN_WEIGHT);
-        let _room = reserve(&self.waiting, weight.min(settings.max_buffered))?;
-        let (disposition, rejection) = timeout(settings.deadline, self.requests.submit(envelope))
+        let room = reserve(&self.waiting, weight.min(settings.max_buffered))?;
+        let settling = self.requests.submit(envelope, room);
+        let (disposition, rejection) = timeout(settings.deadline, settling)
             .await
             .map_err(|_| {
                 Rejection::unavailable("the request was not finished within the deadline")
@@ -133,7 +138,8 @@ impl Route {
     }
 }
 
-fn reserve(room: &Semaphore, bytes: usize) -> Result<SemaphorePermit<'_>, Rejection> {
-    room.try_acquire_many(u32::try_from(bytes).unwrap_or(u32::MAX))
+fn reserve(room: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Rejection> {
+    Arc::clone(room)
+        .try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX))
         .map_err(|_| Rejection::unavailable("too many requests are waiting"))
 }

@@ -183,8 +183,7 @@ impl Webhook {
 
     /// Sets how long a request waits for the inbox before it gets a 503 response. Defaults to 30 seconds.
     ///
-    /// A handler that has already started keeps running. If it commits, the sender's retry is recognized as a
-    /// duplicate.
+    /// The inbox keeps the message and still processes it. The sender's retry is then recognized as a duplicate.
     ///
     /// # Examples
     ///

@@ -247,12 +247,12 @@ async fn a_dead_lettered_form_can_be_replayed() {
 async fn a_retry_that_varies_is_counted_without_an_error_or_a_dead_letter() {
     let (log, _guard) = EventLog::of_thread();
     let site = Site::new(Webhook::new("/hook", Stripe::new(SECRET))).await;
-    for (kind, first_status) in [("inline", 200), ("stored", 200), ("steps", 503)] {
-        for (pending, status) in [(2, first_status), (1, 200)] {
+    for kind in ["inline", "stored", "steps"] {
+        for pending in [2, 1] {
             let body = order_with(&format!(
                 r#""id": "{kind}", "type": "{kind}", "pending_webhooks": {pending}"#
             ));
-            assert_eq!(site.post_as_stripe(&body).await, status, "{kind}");
+            assert_eq!(site.post_as_stripe(&body).await, 200, "{kind}");
         }
     }
     site.until_balance_is(300).await;

@@ -1,5 +1,7 @@
 //! Webhooks over a real connection, down to the business rows.
 
+use std::future::ready;
+use std::iter::once;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -176,16 +178,28 @@ async fn status_on(mut stream: TcpStream) -> String {
 }
 
 #[tokio::test]
-async fn a_failed_request_takes_effect_once_when_it_is_retried() {
+async fn a_failed_request_is_parked_and_takes_effect_without_a_resend() {
     let (site, sandbox) = Site::new().await;
-    for (status, rows) in [(503, 0), (200, 1), (200, 1)] {
-        assert_eq!(site.post("eu/unlucky", "inline", ORDER).await, status);
-        assert_eq!(
-            (sandbox.ledger_total().await, sandbox.claims_total().await),
-            (rows, rows)
-        );
-    }
+    assert_eq!(site.post("eu/unlucky", "inline", ORDER).await, 200);
     site.ends_having_billed(&sandbox, &["eu/unlucky"]).await;
+}
+
+#[tokio::test]
+async fn requests_take_effect_after_their_sender_has_stopped_waiting() {
+    let (site, sandbox) = Site::new().await;
+    let gate = site.clerk.gate.lock().await;
+    // The first of these fails once, and they do not all fit the prefetch.
+    let others = (0..400).map(|n| format!("us/{n}"));
+    let ids = Vec::from_iter(once("eu/unlucky".to_owned()).chain(others));
+    let has_run = || ready(site.clerk.runs.load(Ordering::SeqCst) > 0);
+    tokio::select! {
+        status = site.post(&ids[0], "inline", ORDER) => panic!("{status}"),
+        () = eventually("the handler runs", has_run) => {}
+    }
+    let statuses = join_all(ids[1..].iter().map(|id| site.post(id, "inline", ORDER))).await;
+    assert_eq!(statuses, [503; 400]);
+    drop(gate);
+    site.ends_having_billed(&sandbox, &ids).await;
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use axum::body::Body;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
-use super::support::{open, post, receive, receive_through, send, status};
+use super::support::{ack, next, open, post, receive, receive_through, send, status};
 use crate::brokers::webhooks::source::Webhook;
 
 const MIB: usize = 1 << 20;
@@ -55,13 +55,21 @@ async fn bodies_that_stall_hold_bounded_memory_and_let_small_ones_pass() {
 #[tokio::test(start_paused = true)]
 async fn the_number_of_waiting_requests_is_limited() {
     let hook = Webhook::unverified("/hook").max_buffered(MIB);
-    let (router, _assignment) = (hook.router(), open(&hook).await);
+    let (router, mut assignment) = (hook.router(), open(&hook).await);
     for (bytes, fit) in [(0, 64), (MIB / 4, 4)] {
         let sent = Vec::from_iter((0..70).map(|_| send(&router, post(&[], vec![0; bytes]))));
         sleep(Duration::from_secs(1)).await;
         assert_eq!(sent.iter().filter(|one| !one.is_finished()).count(), fit);
         for one in sent {
             assert_eq!(status(one).await, 503);
+        }
+        // Nobody waits for their responses now, but they keep their room until they are settled.
+        let one_more = send(&router, post(&[], ""));
+        sleep(Duration::from_secs(1)).await;
+        assert!(one_more.is_finished());
+        for _ in 0..fit {
+            let delivery = next(&mut assignment).await;
+            ack(&assignment, delivery).await;
         }
     }
 }

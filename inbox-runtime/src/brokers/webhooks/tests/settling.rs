@@ -72,19 +72,21 @@ async fn a_request_waits_for_a_source_that_is_opening_but_not_for_one_that_is_cl
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_abandoned_request_frees_its_slot_but_is_not_revoked() {
+async fn a_request_is_delivered_after_its_deadline_and_after_its_sender_has_hung_up() {
     let hook = Webhook::unverified("/hook");
     let mut assignment = open(&hook).await;
     let [late, queued] = ["late", "queued"].map(|body| send(&hook.router(), post(&[], body)));
-    let first = next(&mut assignment).await;
+    let mut delivery = next(&mut assignment).await;
     assert_eq!((status(late).await, status(queued).await), (503, 503));
-    assert!(!assignment.settle.is_revoked(&first.token));
-
     let leaving = send(&hook.router(), post(&[], "leaving"));
-    let second = next(&mut assignment).await;
-    assert_eq!(second.envelope.payload, "leaving");
+    sleep(MOMENT).await;
     leaving.abort();
     leaving.await.unwrap_err();
-    assert!(!assignment.settle.is_revoked(&second.token));
-    ack(&assignment, second).await;
+
+    for body in ["queued", "leaving"] {
+        assert!(!assignment.settle.is_revoked(&delivery.token));
+        ack(&assignment, delivery).await;
+        delivery = next(&mut assignment).await;
+        assert_eq!(delivery.envelope.payload, body);
+    }
 }
