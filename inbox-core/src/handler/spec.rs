@@ -51,8 +51,8 @@ pub struct HandlerSpec {
     pub max_attempts: Option<u32>,
     /// The delays between attempts. Defaults to the builder's retry policy.
     pub retry: RetryDelays,
-    /// The isolation level of the transaction. Defaults to read committed.
-    pub isolation: Isolation,
+    /// The isolation level of the transaction. `None` means the pool's.
+    pub isolation: Option<Isolation>,
     /// How many waiting messages may share a transaction. If this is `None` (the default), each has its own.
     pub messages_per_transaction: Option<usize>,
     /// Where the ordering key comes from. If this is `None`, the source's own key is used, if it has one.
@@ -91,7 +91,7 @@ impl HandlerSpec {
             timeout: Duration::from_secs(30),
             max_attempts: None,
             retry: RetryDelays::new(),
-            isolation: Isolation::ReadCommitted,
+            isolation: None,
             messages_per_transaction: None,
             order_by: None,
             batch: None,
@@ -194,10 +194,10 @@ impl HandlerSpec {
         self
     }
 
-    /// Sets the isolation level. Defaults to [`Isolation::ReadCommitted`].
+    /// Sets the isolation level. Defaults to the pool's.
     #[must_use]
     pub const fn isolation(mut self, isolation: Isolation) -> Self {
-        self.isolation = isolation;
+        self.isolation = Some(isolation);
         self
     }
 

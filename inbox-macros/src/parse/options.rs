@@ -69,7 +69,7 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
     AttrOption {
         name: "isolation",
         example: r#"isolation = "read committed""#,
-        default: "`\"read committed\"`",
+        default: "the pool's level",
         parts: &[],
     },
     AttrOption {

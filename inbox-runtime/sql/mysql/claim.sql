@@ -58,3 +58,11 @@ SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', watermark) FROM {consumers} WHER
 -- name: claim_watermark
 -- Like `watermark`, but it can share a round trip with the claim, and always returns a row.
 SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', MAX(watermark)) FROM {consumers} WHERE consumer_name = {consumer};
+
+-- name: new_dead_letters
+-- Returns a row if one of these messages has a blocking dead letter. This and `new_watermark` run just before the
+-- commit, if the history was read before the claim (`early_reads.rs`).
+SELECT 1 FROM {dead_letters} WHERE message_id IN ({ids}) AND consumer_name = {consumer} AND {is_blocking};
+
+-- name: new_watermark
+SELECT 1 FROM {consumers} WHERE consumer_name = {consumer} AND watermark > {created_at};

@@ -43,6 +43,7 @@ const NACK_MARGIN: u32 = 12;
 pub(super) fn assemble<Db: InboxDatabase>(
     mut config: Config<Db>,
     session_config: SessionConfig<Db>,
+    pool_isolation: Isolation,
     clock: Clock,
     inspected: Vec<(BrokerInfo, SourceChecks)>,
 ) -> Option<Inbox<Db>> {
@@ -76,7 +77,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
         (workers, Arc::new(Semaphore::new(workers)))
     }));
     let candidates = std::mem::take(&mut config.handlers).into_iter();
-    let subscribers = candidates.enumerate().map(|(number, candidate)| {
+    let subscribers = candidates.enumerate().map(|(number, mut candidate)| {
+        candidate.spec.isolation.get_or_insert(pool_isolation);
         register(
             &config, &consumers, &hooked, &alerts, number, candidate, &shares,
         )
@@ -332,11 +334,15 @@ fn register<Db: InboxDatabase>(
     let (spec, settings) = (candidate.spec, &config.settings);
     let lane = consumers.iter().position(|name| *name == spec.consumer)?;
     let (workers, share) = shares.get(lane)?.clone();
-    let begin = |lock_timeout| Begin {
-        isolation: spec.isolation,
-        lock_timeout,
+    let begin = Begin {
+        isolation: spec.isolation?,
+        lock_timeout: settings.claim_timeout,
         idle_timeout: spec.timeout.saturating_add(IDLE_MARGIN),
     };
+    let mut begin_first = begin;
+    if spec.has_steps {
+        begin_first.isolation = Isolation::ReadCommitted;
+    }
     let calls = config.calls_of(&spec);
     let mut counters = Counters::new(alerts.about(Subject::handler(&spec)));
     counters.held = HeldMessages::new(settings.report_interval.unwrap_or_default() * NACK_MARGIN);
@@ -354,8 +360,12 @@ fn register<Db: InboxDatabase>(
         function: candidate.handler,
         hooks,
         always_reads_history: spec.has_steps || hooked.contains(&spec.consumer),
-        begin: begin(settings.claim_timeout),
-        begin_short_timeout: begin(settings.claim_timeout.min(SHORT_CLAIM_TIMEOUT)),
+        begin,
+        begin_first,
+        begin_short_timeout: Begin {
+            lock_timeout: settings.claim_timeout.min(SHORT_CLAIM_TIMEOUT),
+            ..begin_first
+        },
         retry: settings.retry.of_handler(spec.retry),
         attempts: spec
             .max_attempts

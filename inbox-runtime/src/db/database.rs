@@ -23,7 +23,9 @@ use super::driver::time::from_micros;
 use super::operations::retention::{Expiry, PurgeBatch, Purged};
 use super::startup::inspect::{Finding, InspectOptions, Inspection};
 use super::startup::migrate::MigrationError;
-use super::tables::claim::{ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed};
+use super::tables::claim::{
+    AttemptCounts, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed,
+};
 use super::tables::partitions::{Coverage, Partition};
 use super::tables::steps::{StepState, StepWrite};
 use super::tables::stored::{
@@ -283,6 +285,11 @@ pub(crate) trait Claiming: Sessions {
     fn adopt_claim(
         backend: &mut Backend<Self>,
     ) -> impl Future<Output = sqlx::Result<ClaimMark>> + Send;
+
+    /// Returns the counts of a single message if its claim has read them, even though it found a duplicate.
+    fn known_counts(_state: &Self::State) -> Option<AttemptCounts> {
+        None
+    }
 
     /// Reads the existing claims under keys that could not be claimed, in order. All keys have the same consumer.
     fn existing(

@@ -138,7 +138,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
         })
     };
     GroupClaims {
-        begin: &handler.begin,
+        begin: &handler.begin_first,
         // A batch handler chooses the order of its locks, and gains too much from its size to split it.
         fails_on_lock: messages.len() > 1 && handler.spec.batch.is_none(),
         claims: messages.into_iter().map(claim).collect(),

@@ -25,6 +25,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) always_reads_history: bool,
     /// The options of its transactions.
     pub(crate) begin: Begin,
+    /// The options of a pass's first claim. Before steps, that only reads the history, and so has the inbox's own level.
+    pub(crate) begin_first: Begin,
     /// The same with a short claim timeout, for when a caller or all other workers are waiting.
     pub(crate) begin_short_timeout: Begin,
     pub(crate) retry: RetryPolicy,

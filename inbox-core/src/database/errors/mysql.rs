@@ -8,6 +8,8 @@ use super::{ErrorClass, classify_driver_error};
 pub const ER_DUP_ENTRY: u16 = 1062;
 const ER_LOCK_WAIT_TIMEOUT: u16 = 1205;
 const ER_LOCK_DEADLOCK: u16 = 1213;
+/// A subquery has returned more than one row.
+pub const ER_SUBQUERY_NO_1_ROW: u16 = 1242;
 /// There is no XA transaction of that name.
 pub const ER_XAER_NOTA: u16 = 1397;
 const ER_XAER_RMFAIL: u16 = 1399;

@@ -161,11 +161,13 @@ fn handler_problems<Db: InboxDatabase>(
         ));
     }
     problems.extend(batch_problems(config, spec));
-    if !Db::ISOLATION_LEVELS.contains(&spec.isolation) {
+    if let Some(level) = spec.isolation
+        && !Db::ISOLATION_LEVELS.contains(&level)
+    {
         problems.push(format!(
             "{} does not support isolation {}; remove `isolation`",
             Db::NAME,
-            spec.isolation.as_sql().to_lowercase()
+            level.as_sql().to_lowercase()
         ));
     }
     problems

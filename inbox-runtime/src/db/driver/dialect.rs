@@ -37,6 +37,9 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Like `FOR_UPDATE`, but skips locked rows.
     const SKIP_LOCKED: &str = "FOR UPDATE SKIP LOCKED";
 
+    /// The clause that keeps a SELECT of an existing row from taking the snapshot that a handler would inherit.
+    const WITHOUT_SNAPSHOT: &str = "";
+
     /// Whether an UPDATE can select from its own table.
     const UPDATES_FROM_ITSELF: bool = true;
 

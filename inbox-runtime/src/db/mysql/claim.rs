@@ -2,17 +2,18 @@
 
 use std::slice;
 
-use sqlx::MySql;
+use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary};
+use super::early_reads::{self, EarlyReads};
 use super::errors::{ER_DUP_ENTRY, number};
-use super::session::Xid;
+use super::session::{State, Xid};
 use crate::db::database::{Backend, Claiming};
 use crate::db::driver::dialect::{list, time_literal};
-use crate::db::driver::query::{QueryResults, all_rows, out_of_sync, run};
+use crate::db::driver::query::{QueryResults, Row, all_rows, out_of_sync, run};
 use crate::db::tables::claim::{
-    Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup, read_history,
-    read_watermark,
+    AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
+    read_history, read_watermark,
 };
 
 /// How many seconds reading a claim waits for the transaction that holds it.
@@ -28,22 +29,29 @@ impl Claiming for MySql {
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
         let (mark, count) = (ClaimMark::random(), claims.claims.len());
         let reads_history = claims.reads_history();
-        let before = select_before(&backend.statements, claims);
-        let begin = backend.xa_start(claims.begin, before.as_deref(), Xid(mark.nonce))?;
+        let mut are_won = vec![true; count];
+        let mut lookups = select_lookups(&backend.statements, claims, &are_won);
+        let is_early = early_reads::applies(backend.statements.flavor, claims.begin.isolation);
+        let fits_query = lookups.len() <= LOOKUPS_PER_QUERY;
+        let (mut before, mut early_rows) = (select_before(&backend.statements, claims), Vec::new());
+        match (is_early, fits_query) {
+            (true, true) => before.extend_from_slice(&lookups),
+            (true, false) => early_rows = look_up(backend.tx.conn(), &lookups).await?,
+            (false, _) => {}
+        }
+        let begin = backend.xa_start(claims.begin, &before, Xid(mark.nonce))?;
         // The claim timeout applies only to the claims.
         let end_wait = set_lock_wait(&backend.state.settings.lock_wait);
         let (conn, statements) = backend.parts();
         let all = insert(statements, claims.claims, mark);
         let mut text = format!("{begin}; {all}; {end_wait}");
-        let mut are_won = vec![true; count];
         // The lookups follow all inserts. An earlier snapshot would miss a transaction that one of them waited for.
-        let mut lookups = select_lookups(statements, claims, &are_won);
-        let are_lookups_sent = lookups.len() <= LOOKUPS_PER_QUERY;
-        if are_lookups_sent {
+        if fits_query && !is_early {
             text.extend(lookups.iter().flat_map(|lookup| ["; ", lookup.as_str()]));
         }
         let mut sent = QueryResults::to(conn, text).await;
         let mut rows = std::mem::take(&mut sent.rows);
+        rows.append(&mut early_rows);
         let are_all_won = is_inserted(sent, count)?;
         are_won.fill(are_all_won);
         // A duplicate fails the whole statement, so find out which messages are new.
@@ -55,11 +63,9 @@ impl Claiming for MySql {
             run::<Self>(conn, end_wait).await?;
         }
         // The server runs nothing after a failed statement.
-        if !(are_all_won && are_lookups_sent) {
+        if !(is_early || are_all_won && fits_query) {
             lookups = select_lookups(statements, claims, &are_won);
-            for lookups in lookups.chunks(LOOKUPS_PER_QUERY) {
-                rows.extend(all_rows::<Self>(conn, lookups.join("; ")).await?);
-            }
+            rows.extend(look_up(conn, &lookups).await?);
         }
         let count_before = rows.len().checked_sub(lookups.len());
         let (before, found) = rows.split_at(count_before.ok_or_else(out_of_sync)?);
@@ -69,17 +75,33 @@ impl Claiming for MySql {
         };
         let mut found = found.iter();
         let mut results = Vec::with_capacity(count);
+        let mut rerun_counts = None;
         for is_won in are_won {
-            results.push(match is_won {
-                true if reads_history => read_history(found.next().ok_or_else(out_of_sync)?, mark)?,
-                true => ClaimOutcome::without_history(mark, has_dead_letter),
-                false => ClaimOutcome::Duplicate,
+            let outcome = match reads_history && (is_won || is_early) {
+                true => read_history(found.next().ok_or_else(out_of_sync)?, mark)?,
+                false => ClaimOutcome::without_history(mark, has_dead_letter),
+            };
+            if let ClaimOutcome::Won { counted, .. } = outcome {
+                rerun_counts = Some(counted);
+            }
+            results.push(if is_won {
+                outcome
+            } else {
+                ClaimOutcome::Duplicate
             });
         }
         let watermark = read_watermark(found.as_slice())?;
         claims.apply_watermark(watermark, &mut results);
         claims.apply_heads(heads, &mut results)?;
+        backend.state.early_reads = is_early.then(|| EarlyReads {
+            check: early_reads::check(&backend.statements, claims, &results),
+            rerun_counts,
+        });
         Ok(results)
+    }
+
+    fn known_counts(state: &State) -> Option<AttemptCounts> {
+        state.early_reads.as_ref()?.rerun_counts
     }
 
     async fn adopt_claim(backend: &mut Backend<Self>) -> sqlx::Result<ClaimMark> {
@@ -156,9 +178,9 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
 
 /// Returns the lookups that precede the transaction: for a dead letter of any of these messages, and for the heads of
 /// their ordering keys. Each returns a row only if it finds one.
-fn select_before(statements: &Statements, claims: &Claims<'_>) -> Option<String> {
+fn select_before(statements: &Statements, claims: &Claims<'_>) -> Vec<String> {
     let (sql, mut selects) = (&statements.sql, Vec::new());
-    let consumer = binary(claims.claims.first()?.key.consumer);
+    let consumer = binary(claims.claims.first().map_or("", |it| it.key.consumer));
     if !claims.reads_history() {
         let ids = list(claims.claims, |claim| {
             binary(claim.key.message_id.encoded())
@@ -173,7 +195,7 @@ fn select_before(statements: &Statements, claims: &Claims<'_>) -> Option<String>
             .fill(&[("key", &binary(key)), ("consumer", &consumer)])
     };
     selects.extend(claims.kept_keys().into_iter().map(head));
-    (!selects.is_empty()).then(|| selects.join("; "))
+    selects
 }
 
 /// Checks the results of SQL that inserts `count` claims. Returns `false` if it inserted none, because one exists.
@@ -214,6 +236,14 @@ fn select_lookups(statements: &Statements, claims: &Claims<'_>, are_won: &[bool]
         );
     }
     lookups
+}
+
+async fn look_up(conn: &mut MySqlConnection, lookups: &[String]) -> sqlx::Result<Vec<Row<MySql>>> {
+    let mut rows = Vec::with_capacity(lookups.len());
+    for lookups in lookups.chunks(LOOKUPS_PER_QUERY) {
+        rows.extend(all_rows::<MySql>(conn, lookups.join("; ")).await?);
+    }
+    Ok(rows)
 }
 
 fn set_lock_wait(seconds: &str) -> String {

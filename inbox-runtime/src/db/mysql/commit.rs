@@ -2,7 +2,8 @@
 
 use sqlx::{Connection as _, MySql};
 
-use super::errors::{ER_XAER_NOTA, is_aborted, is_known_rollback, number};
+use super::early_reads::applies;
+use super::errors::{ER_SUBQUERY_NO_1_ROW, ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
 use crate::db::database::{Backend, Committing};
 use crate::db::tables::claim::{Claims, NextClaimed};
@@ -26,8 +27,14 @@ impl Committing for MySql {
             Ok(false) => return (CommitOutcome::LeaseLost, None),
             Err(error) => return (bookkeeping_failed(error), None),
         }
-        let results = backend.xa_commit(xid).await;
-        let outcome = match (results.completed(), results.error) {
+        // A hook's transaction has stored the dead letter itself.
+        let early_reads = backend.state.early_reads.take();
+        let early_reads =
+            early_reads.filter(|_| applies(backend.statements.flavor, done.isolation));
+        let check = early_reads.and_then(|it| it.check);
+        let results = backend.xa_commit(xid, check.as_deref()).await;
+        let completed = results.completed().saturating_sub(check.iter().len());
+        let outcome = match (completed, results.error) {
             (_, None) => CommitOutcome::Committed,
             // Without a response from the server, all statements may have run.
             (_, Some(error)) if number(&error).is_none() => CommitOutcome::Unknown(error),
@@ -64,6 +71,7 @@ fn bookkeeping_failed(error: sqlx::Error) -> CommitOutcome {
 fn fence_failed(error: sqlx::Error) -> CommitOutcome {
     match number(&error) {
         Some(ER_XAER_NOTA) => CommitOutcome::Gone,
+        Some(ER_SUBQUERY_NO_1_ROW) => CommitOutcome::Outdated,
         _ if is_aborted(&error) => CommitOutcome::Aborted,
         _ => CommitOutcome::FenceFailed(error),
     }

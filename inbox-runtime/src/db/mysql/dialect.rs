@@ -17,6 +17,7 @@ templates! {
     /// The statements that are specific to MariaDB and MySQL.
     MySqlSql {
         claim, any_dead_letter, head, history, leased_history, claim_watermark, existing, committed_nonce,
+        new_dead_letters, new_watermark,
     }
 }
 
@@ -41,6 +42,7 @@ impl Dialect for MySql {
         CHAR_LENGTH(message_id) - CHAR_LENGTH(SUBSTRING_INDEX(message_id, X'1F', -2)) - 1), message_id)";
     const TENANT_OF_ID: &str = "IF(RIGHT(message_id, 1) = X'1F', \
         SUBSTRING_INDEX(SUBSTRING_INDEX(message_id, X'1F', -2), X'1F', 1), NULL)";
+    const WITHOUT_SNAPSHOT: &str = "LOCK IN SHARE MODE";
     const UPDATES_FROM_ITSELF: bool = false;
     const HAS_RETURNING: bool = false;
     const HAS_PARTIAL_INDEXES: bool = false;

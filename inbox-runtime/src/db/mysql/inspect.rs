@@ -70,12 +70,24 @@ pub(super) async fn inspect(
     }
     Ok(Inspection {
         findings,
+        isolation: pool_isolation(&settings, flavor),
         statements: Arc::new(statements),
         max_payload: (
             settings.max_packet().saturating_sub(STATEMENT_OVERHEAD),
             "max_allowed_packet",
         ),
     })
+}
+
+/// READ UNCOMMITTED is raised, because the claim must not read a history that is then rolled back.
+fn pool_isolation(settings: &Settings, flavor: Flavor) -> Isolation {
+    let [level, _] = flavor.transaction_settings();
+    match settings.get(level) {
+        Some("READ-UNCOMMITTED" | "READ-COMMITTED") => Isolation::ReadCommitted,
+        Some("SERIALIZABLE") => Isolation::Serializable,
+        _ if settings.is_on("innodb_snapshot_isolation") => Isolation::RepeatableRead,
+        _ => Isolation::InnoDbRepeatableRead,
+    }
 }
 
 /// Returns the settings that keep a session from writing.

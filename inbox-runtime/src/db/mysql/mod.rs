@@ -14,6 +14,7 @@
 mod claim;
 mod commit;
 mod dialect;
+mod early_reads;
 mod inspect;
 mod interrupt;
 mod migrate;

@@ -8,6 +8,7 @@ use inbox_core::__internal::{Isolation, WorkerTx};
 use sqlx::{MySql, MySqlPool};
 
 use super::dialect::{Flavor, Statements, seconds};
+use super::early_reads::EarlyReads;
 use super::errors::number;
 use super::interrupt::Interrupt;
 use super::settings::PoolSettings;
@@ -23,33 +24,35 @@ pub(crate) struct State {
     pub(super) transaction: Option<Xid>,
     /// The last transaction whose COMMIT may have been sent.
     pub(super) committing: Option<Xid>,
+    /// What the claims of that transaction have read before it began, if anything.
+    pub(super) early_reads: Option<EarlyReads>,
     pub(super) settings: PoolSettings,
     interrupt: Interrupt,
 }
 
 impl Backend<MySql> {
-    /// Returns the SQL that begins the transaction `xid`, which counts as open from now on. The statement `before` has
-    /// the transaction's options, but runs outside it.
+    /// Returns the SQL that begins the transaction `xid`, which counts as open from now on. The statements `before`
+    /// have the transaction's options, but run outside it.
     pub(super) fn xa_start(
         &mut self,
         begin: &Begin,
-        before: Option<&str>,
+        before: &[String],
         xid: Xid,
     ) -> sqlx::Result<String> {
         check_depth(&self.tx)?;
         self.state.transaction = Some(xid);
+        self.state.early_reads = None;
         let mut text = String::with_capacity(1024);
         // Writing to a string cannot fail.
         let _ = write!(text, "{}; ", set_options(self.statements.flavor, *begin));
-        if let Some(before) = before {
-            text.extend([before, "; "]);
-        }
+        text.extend(before.iter().flat_map(|statement| [statement, "; "]));
         let _ = write!(text, "XA START {xid}");
         Ok(text)
     }
 
-    /// Commits the transaction `xid`. The first statement fails if the server has rolled that transaction back.
-    pub(super) async fn xa_commit(&mut self, xid: Xid) -> QueryResults<MySql> {
+    /// Commits the transaction `xid`, unless the statement `check` fails. The statement after that one fails if the
+    /// server has rolled the transaction back.
+    pub(super) async fn xa_commit(&mut self, xid: Xid, check: Option<&str>) -> QueryResults<MySql> {
         self.state.committing = Some(xid);
         // No timeout may interrupt a COMMIT. Only MariaDB has one that could.
         let no_limit = if self.statements.flavor.is_mariadb {
@@ -57,7 +60,8 @@ impl Backend<MySql> {
         } else {
             ""
         };
-        let commit = format!("XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
+        let (check, separator) = check.map_or(("", ""), |check| (check, "; "));
+        let commit = format!("{check}{separator}XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
         self.end(&commit).await
     }
 
@@ -119,6 +123,7 @@ impl Sessions for MySql {
         let state = State {
             transaction: None,
             committing: None,
+            early_reads: None,
             settings,
             interrupt: Interrupt {
                 pool: pool.clone(),
@@ -146,13 +151,13 @@ impl Sessions for MySql {
     }
 
     async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
-        let begin = backend.xa_start(begin, None, Xid::new())?;
+        let begin = backend.xa_start(begin, &[], Xid::new())?;
         run::<Self>(backend.tx.conn(), begin).await
     }
 
     async fn commit(backend: &mut Backend<Self>) -> sqlx::Result<()> {
         let xid = backend.state.transaction.ok_or_else(out_of_sync)?;
-        let results = backend.xa_commit(xid).await;
+        let results = backend.xa_commit(xid, None).await;
         results.error.map_or(Ok(()), Err)
     }
 
@@ -190,6 +195,10 @@ pub(super) fn set_options(flavor: Flavor, begin: Begin) -> impl Display {
             ("READ-COMMITTED", ", innodb_snapshot_isolation = OFF")
         }
         Isolation::ReadCommitted => ("READ-COMMITTED", ""),
+        Isolation::InnoDbRepeatableRead if flavor.has_snapshot_isolation => {
+            ("REPEATABLE-READ", ", innodb_snapshot_isolation = OFF")
+        }
+        Isolation::InnoDbRepeatableRead => ("REPEATABLE-READ", ""),
         // InnoDB's default REPEATABLE READ reads from the snapshot, but overwrites rows that were committed after it.
         Isolation::RepeatableRead if flavor.has_snapshot_isolation => {
             ("REPEATABLE-READ", ", innodb_snapshot_isolation = ON")

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::__internal::Backend as _;
+use inbox_core::__internal::{Backend as _, Isolation};
 use inbox_core::schema::{TableKind, Tables};
 use sqlx::{Connection as _, PgConnection, Postgres};
 
@@ -71,6 +71,7 @@ pub(super) async fn inspect(
         durability::ignore_weaker_session(&mut tx).await?;
     }
     let set_by_pool = set_by_pool(&mut tx).await?;
+    let isolation = pool_isolation(&mut tx, options.behind_pooler).await?;
     // This comes last, because an error aborts the transaction.
     let (name, value) = CHECK_CONNECTION;
     let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
@@ -140,6 +141,7 @@ pub(super) async fn inspect(
     let files = files.with("first_row", &first_row);
     Ok(Inspection {
         findings,
+        isolation,
         statements: Arc::new(Statements {
             sql: PostgresSql::load(&files)?,
             shared_sql: SharedSql::load(&files)?,
@@ -161,6 +163,20 @@ pub(super) async fn inspect(
             (1 << 29) - STATEMENT_OVERHEAD,
             "the largest value that can be read as text",
         ),
+    })
+}
+
+/// Behind a pooler, another client may have lowered the level of this session, so the configured one counts too.
+async fn pool_isolation(conn: &mut PgConnection, behind_pooler: bool) -> sqlx::Result<Isolation> {
+    let select =
+        "SELECT setting, reset_val FROM pg_settings WHERE name = 'default_transaction_isolation'";
+    let row = one_row::<Postgres>(conn, select).await?;
+    let levels = [row.text(0)?, row.text(usize::from(behind_pooler))?];
+    let has = |level| levels.iter().any(|it| it == level);
+    Ok(match (has("serializable"), has("repeatable read")) {
+        (true, _) => Isolation::Serializable,
+        (false, true) => Isolation::RepeatableRead,
+        (false, false) => Isolation::ReadCommitted,
     })
 }
 

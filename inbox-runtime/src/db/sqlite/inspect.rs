@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use inbox_core::__internal::Isolation;
 use inbox_core::schema::Tables;
 use sqlx::{Sqlite, SqliteConnection};
 
@@ -61,6 +62,7 @@ pub(super) async fn inspect(
         .with("new_claim", new_claim);
     Ok(Inspection {
         findings,
+        isolation: Isolation::ReadCommitted,
         statements: Arc::new(Statements {
             sql: SqliteSql::load(&files)?,
             shared_sql: SharedSql::load(&files)?,

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::__internal::Isolation;
+
 use crate::db::driver::dialect::Dialect;
 
 /// The bytes that a statement may need in addition to the payload.
@@ -27,6 +29,8 @@ pub(crate) struct Inspection<Db: Dialect> {
     pub(crate) statements: Arc<Db::Statements>,
     /// The largest payload that can be stored, in bytes, and the name of the limit.
     pub(crate) max_payload: (u64, &'static str),
+    /// The level at which the pool begins a transaction.
+    pub(crate) isolation: Isolation,
 }
 
 /// A warning or problem to report at startup.

@@ -76,7 +76,8 @@ pub(crate) async fn last_failure<Db: Dialect>(
 ) -> sqlx::Result<FailureText> {
     let attempts = &Db::table_names(statements).attempts;
     let select = key.query::<Db>(format!(
-        "SELECT last_failure FROM {attempts} WHERE {BY_KEY}"
+        "SELECT last_failure FROM {attempts} WHERE {BY_KEY} {}",
+        Db::WITHOUT_SNAPSHOT
     ));
     Ok(FailureText::new(select.one(conn).await?.text(0)?))
 }

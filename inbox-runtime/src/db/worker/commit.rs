@@ -48,6 +48,8 @@ pub enum CommitOutcome {
     OutOfSync,
     /// The lease of a stored message was lost. Nothing was committed.
     LeaseLost,
+    /// The history that was read before the claim has changed, so the message may not run. Nothing was committed.
+    Outdated,
     /// The fence's own statement failed. Nothing was committed.
     FenceFailed(sqlx::Error),
     /// A bookkeeping statement failed after the fence. Nothing was committed.

@@ -36,10 +36,14 @@ pub(in crate::db) async fn lock<Db: Claiming>(
             None => {}
             Some(row) if row.optional_text(0)?.as_deref() == Some(name) => break,
             Some(_) => {
+                let counted = match Db::known_counts(&backend.state) {
+                    Some(counted) => counted,
+                    None => attempts::read::<Db>(backend.tx.conn(), &statements, key).await?,
+                };
                 return Ok(ClaimOutcome::Won {
                     head: None,
                     mark: Db::adopt_claim(backend).await?,
-                    counted: attempts::read::<Db>(backend.tx.conn(), &statements, key).await?,
+                    counted,
                     kept: None,
                     is_below_watermark: false,
                 });

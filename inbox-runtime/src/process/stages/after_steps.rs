@@ -7,7 +7,6 @@ use futures_util::FutureExt as _;
 use super::claim::insert_claims;
 use super::handle::{abort, set_causes};
 use super::leases;
-use super::starts::Start;
 use crate::db::{InboxDatabase, Session};
 use crate::observe::FailPoint;
 use crate::process::connection::Connection;
@@ -22,7 +21,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
 ) -> Result<Session<Db>, Abort<Db>> {
     let session = conn.session_despite_shutdown().await?;
     conn.keep(session);
-    let mut session = insert_claims(conn, group, Start::Ordinary).await?;
+    let mut session = insert_claims(conn, group, &group.handler.begin).await?;
     group.reach(conn.cx, FailPoint::AfterClaim);
     if let Some(blocked) = group.members[0].blocked() {
         return Err(Abort::Blocked(blocked, Box::new(session)));

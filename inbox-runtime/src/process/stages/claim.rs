@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use super::leases;
 use super::skip::compare_duplicates;
 use super::starts::{self, Start};
-use crate::db::{AttemptCounts, Head, InboxDatabase, Session};
+use crate::db::{AttemptCounts, Begin, Head, InboxDatabase, Session};
 use crate::observe::FailPoint;
 use crate::process::blocking;
 use crate::process::connection::Connection;
@@ -24,7 +24,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
 ) -> Result<Session<Db>, Abort<Db>> {
     wait_for_permit(conn, group).await?;
     let start = starts::count(conn, group).await?;
-    let mut session = insert_claims(conn, group, start).await?;
+    let mut session = insert_first(conn, group, start).await?;
     if start == Start::Suspect || group.claimed().any(Member::may_have_run) {
         session = check_earlier_runs(conn, group, session, start)
             .boxed()
@@ -78,18 +78,28 @@ async fn wait_for_permit<Db: InboxDatabase>(
     Ok(())
 }
 
-pub(super) async fn insert_claims<Db: InboxDatabase>(
+fn insert_first<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
     start: Start,
+) -> impl Future<Output = Result<Session<Db>, Retry>> {
+    let begin = match start == Start::Suspect {
+        true => &group.handler.begin_short_timeout,
+        false => &group.handler.begin_first,
+    };
+    insert_claims(conn, group, begin)
+}
+
+pub(super) async fn insert_claims<'a, Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    group: &mut Group<'a, Db>,
+    begin: &'a Begin,
 ) -> Result<Session<Db>, Retry> {
     let claimed = match conn.claimed_ahead.take() {
         Some((session, results)) => conn.check_claims(session, results).await,
         None => {
             let mut claims = group.claims(conn.cx);
-            if start == Start::Suspect {
-                claims.begin = &group.handler.begin_short_timeout;
-            }
+            claims.begin = begin;
             conn.begin(&claims.as_claims()).await
         }
     };
@@ -109,7 +119,7 @@ async fn check_earlier_runs<Db: InboxDatabase>(
     if group.claimed().any(Member::has_unread_history) {
         conn.roll_back(session).await;
         group.is_fresh = false;
-        session = insert_claims(conn, group, start).await?;
+        session = insert_first(conn, group, start).await?;
     }
     if starts::has_step_lease(conn, group, &mut session).await? {
         conn.roll_back(session).await;
@@ -119,7 +129,7 @@ async fn check_earlier_runs<Db: InboxDatabase>(
     if start == Start::Suspect && group.claimed().any(|member| member.blocked().is_none()) {
         conn.roll_back(session).await;
         starts::count_exclusively(conn, group).boxed().await?;
-        session = insert_claims(conn, group, start).await?;
+        session = insert_first(conn, group, start).await?;
     }
     Ok(session)
 }

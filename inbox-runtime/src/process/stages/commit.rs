@@ -10,7 +10,7 @@ use crate::observe::FailPoint;
 use crate::process::connection::Connection;
 use crate::process::failure::Abort;
 use crate::process::group::{Group, GroupClaims, Lookahead};
-use crate::process::outcome::Finished;
+use crate::process::outcome::{Finished, Retry};
 use crate::process::report::lease_lost;
 
 pub(in crate::process) async fn commit<Db: InboxDatabase>(
@@ -39,6 +39,10 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
         }
         (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
         (CommitOutcome::LeaseLost, _) => Err(lease_lost().into()),
+        (CommitOutcome::Outdated, _) => {
+            conn.roll_back(session).await;
+            Err(Retry::ALONE.into())
+        }
         (outcome, _) => {
             let mut failure = fence.failure(conn.cx, &outcome);
             // After any other outcome, the session's state is unknown, so it is closed.

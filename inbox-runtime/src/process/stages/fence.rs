@@ -36,7 +36,7 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
             .map(|member| member.key(group.handler))
             .collect(),
         leases: leases::done_rows(group).map(|row| row.lease).collect(),
-        isolation: group.handler.spec.isolation,
+        isolation: group.handler.begin.isolation,
         has_counts: group
             .claimed()
             .any(|member| member.counted() != AttemptCounts::default()),

@@ -20,7 +20,10 @@ pub(super) async fn hold<Db: InboxDatabase>(
     group: &Group<'_, Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Retry> {
-    let has_snapshot = group.handler.spec.isolation != Isolation::ReadCommitted;
+    let has_snapshot = matches!(
+        group.handler.begin.isolation,
+        Isolation::RepeatableRead | Isolation::Serializable
+    );
     let rows = group
         .claimed()
         .filter_map(|member| match member.is_below_watermark() {
@@ -58,7 +61,7 @@ pub(super) async fn record_rerun<Db: InboxDatabase>(
 pub(super) fn done_rows<'g, Db: InboxDatabase>(
     group: &'g Group<'_, Db>,
 ) -> impl Iterator<Item = &'g LeasedRow> {
-    let marks = group.handler.spec.isolation != Isolation::Serializable;
+    let marks = group.handler.begin.isolation != Isolation::Serializable;
     group.stored_rows().filter(move |_| marks)
 }
 

@@ -1,4 +1,4 @@
-//! The guarantee holds at each isolation level that a handler can request.
+//! The guarantee holds at each isolation level at which a handler can run.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -152,12 +152,12 @@ async fn kept_while_waiting<H: Handler>(
 }
 
 macro_rules! at_level {
-    ($name:ident, $Db:ident, $level:literal, $ask:expr, $told:literal) => {
+    ($name:ident, $Db:ident, $($level:literal)?, $ask:expr, $told:literal) => {
         mod $name {
             use super::*;
             use sqlx::$Db;
 
-            #[inbox_handler(consumer = "billing", isolation = $level)]
+            #[inbox_handler(consumer = "billing" $(, isolation = $level)?)]
             async fn charge(
                 order: OrderPlaced,
                 tx: &mut Tx<$Db>,
@@ -230,6 +230,7 @@ mod mysql {
         ASK,
         "READ-COMMITTED"
     );
+    at_level!(of_the_pool, MySql, , ASK, "REPEATABLE-READ");
     // The native REPEATABLE READ of both servers is too weak. See `lost_updates`.
     at_level!(
         repeatable_read,

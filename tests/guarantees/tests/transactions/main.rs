@@ -23,6 +23,8 @@ mod middleware;
 #[cfg(feature = "servers")]
 mod pool_hooks;
 #[cfg(feature = "servers")]
+mod pool_level;
+#[cfg(feature = "servers")]
 mod pooler;
 #[cfg(feature = "servers")]
 mod pooler_pause;

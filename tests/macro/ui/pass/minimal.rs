@@ -39,8 +39,5 @@ fn the_handler_knows_its_place_and_the_documented_defaults() {
     assert_eq!(spec.id, None);
     assert_eq!(spec.timeout, std::time::Duration::from_secs(30));
     assert_eq!(spec.max_attempts, None);
-    assert_eq!(
-        spec.isolation,
-        inbox_core::__internal::Isolation::ReadCommitted
-    );
+    assert_eq!(spec.isolation, None);
 }

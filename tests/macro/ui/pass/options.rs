@@ -66,7 +66,7 @@ fn the_handler_knows_its_options() {
         spec.retry,
         delays.first_delay(millis(200)).max_delay(seconds(86_400))
     );
-    assert_eq!(spec.isolation, Isolation::RepeatableRead);
+    assert_eq!(spec.isolation, Some(Isolation::RepeatableRead));
     assert_eq!(spec.order_by, Some(&Place::payload("/order/account~1a")));
     assert_eq!(spec.messages_per_transaction, Some(16));
 
@@ -76,7 +76,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.created_at, Some(&Place::header("created-at")));
     assert_eq!(spec.timeout, Duration::from_secs(7200));
     assert_eq!(spec.retry, delays.max_delay(seconds(120)));
-    assert_eq!(spec.isolation, Isolation::Serializable);
+    assert_eq!(spec.isolation, Some(Isolation::Serializable));
     assert_eq!(spec.order_by, Some(&Place::header("x-account")));
     assert_eq!(spec.messages_per_transaction, None);
 
@@ -84,7 +84,7 @@ fn the_handler_knows_its_options() {
     assert_eq!(spec.from, ["a", "b"]);
     assert_eq!(spec.id, Some(&Place::CloudEventId));
     assert_eq!(spec.created_at, Some(&Place::CloudEventTime));
-    assert_eq!(spec.isolation, Isolation::ReadCommitted);
+    assert_eq!(spec.isolation, Some(Isolation::ReadCommitted));
     assert_eq!(spec.max_attempts, Some(1));
     assert_eq!(spec.retry, delays.first_delay(seconds(86_400)));
     assert_eq!(spec.order_by, Some(&Place::KeyProperty));
