@@ -156,6 +156,7 @@ on_each_database!(
             );
             let running = Running::start(building.await);
             sandbox.until_acked().await;
+            sandbox.until_count(0, "inbox_messages").await;
             running.stop().await;
             // A message that is interrupted more often than it has attempts is dead-lettered. That happens on a slow
             // database.
@@ -193,6 +194,7 @@ async fn inbox<Db: TestDatabase>(
         .source("orders", broker.queue(queue))
         .concurrency(concurrency)
         .prefetch(20)
+        .lease(Duration::from_secs(3))
         .report_interval(None) // Reports would add packets on a slow machine.
         .retry(retry);
     register(builder).build().await.unwrap()
@@ -379,6 +381,8 @@ async fn at_each_packet<Db: Wired>(
             let running = inbox(&pool, &broker, "orders", 1, &register).await;
             let running = Running::start(running);
             all_acked(&broker).await;
+            // A message that fails while its source closes is parked.
+            sandbox.until_count(0, "inbox_messages").await;
             running.stop().await;
         }
         assert_each_once(&sandbox, &ids).await;

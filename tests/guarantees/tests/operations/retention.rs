@@ -955,8 +955,7 @@ on_each_database!(
             let mut published = 0;
             let failed = |tries: u32| {
                 let told = log.text();
-                let mut of_this = told.lines().filter(|line| line.contains(&text));
-                of_this.any(|line| {
+                told.lines().any(|line| {
                     let number = line
                         .split_once("tries=")
                         .and_then(|(_, rest)| rest.split(' ').next()?.parse::<u32>().ok());

@@ -201,6 +201,7 @@ on_each_database_tiered!(
         // Both wait in memory when the pause begins. A message that fails while its source closes is parked instead.
         let delay = Duration::from_secs(4);
         let retry = RetryPolicy::default().first_delay(delay).max_delay(delay);
+        let retry = retry.max_delay_in_memory(delay);
         let old = fleet.inbox(INLINE).retry(retry).start().await;
         let monitor = old.monitor();
         fleet.publish(&["a-1", "b-1"]);
