@@ -18,9 +18,9 @@ use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
 use crate::dispatch::{Dispatcher, Job, nack, run_worker};
 use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
-use crate::outbox::{Relay, risk};
+use crate::outbox::Relay;
 use crate::process::Registered;
-use crate::records::{ConsumerRecords, DatabaseRisks};
+use crate::records::{ConsumerRecords, DatabaseRisks, broker_risks};
 use crate::reports::Reporter;
 use crate::routing::Route;
 use crate::sources::BrokerReceiver;
@@ -302,7 +302,7 @@ impl<Db: InboxDatabase> Inbox<Db> {
         }
         tasks.push(spawn(Arc::clone(&cx.barrier).watch(cx.stop.clone())));
         let publisher = self.relay.as_ref().and_then(Relay::publisher);
-        tasks.extend(publisher.map(|it| spawn(risk::watch(Arc::clone(cx), it))));
+        tasks.extend(publisher.map(|it| spawn(broker_risks::watch(Arc::clone(cx), it))));
         let handlers_ended = CancellationToken::new();
         tasks.extend(self.relay.map(|relay| {
             spawn(relay.run(

@@ -11,9 +11,10 @@
 -- Each therefore evaluates this first: with its claims, which costs no statement, or else in `writable`.
 --
 -- {flush_commit} raises `synchronous_commit` from `off` to `local`, because an ack or a call may rest on the commit.
+-- Both share one column, because the driver allocates for each.
 
 -- name: writable
-PREPARE {name} AS SELECT {unless_read_only}, {flush_commit};
+PREPARE {name} AS SELECT concat({unless_read_only}, {flush_commit});
 
 -- name: claim
 -- Claims one message. Inserts no row for a duplicate. It also does the work of `claimed`, which saves a statement.
@@ -28,7 +29,7 @@ VALUES ($1, $2, $3, $4, $5, $6)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING pg_current_xact_id(),
     EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
-    set_config('lock_timeout', {lock_timeout}, true), {unless_read_only}, {flush_commit};
+    set_config('lock_timeout', {lock_timeout}, true), concat({unless_read_only}, {flush_commit});
 
 -- name: claim_unpartitioned
 -- Like `claim`, for a message with the creation time $7, in seconds since 1970. Only for READ COMMITTED. The session
@@ -39,7 +40,7 @@ VALUES ($1, $2, $3, $4, $5, $6, GREATEST(statement_timestamp(), to_timestamp($7)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING pg_current_xact_id(),
     EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
-    set_config('lock_timeout', {lock_timeout}, true), {unless_read_only}, {flush_commit};
+    set_config('lock_timeout', {lock_timeout}, true), concat({unless_read_only}, {flush_commit});
 
 -- name: claim_partitioned
 PREPARE {name} (text, text, text, text, bytea, bigint, float8) AS
@@ -48,7 +49,7 @@ VALUES ($1, $2, $3, $4, $5, $6, to_timestamp($7))
 ON CONFLICT (created_at, message_id, consumer_name) DO NOTHING
 RETURNING pg_current_xact_id(),
     EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
-    set_config('lock_timeout', {lock_timeout}, true), {unless_read_only}, {flush_commit};
+    set_config('lock_timeout', {lock_timeout}, true), concat({unless_read_only}, {flush_commit});
 
 -- name: claim_many
 -- Claims several messages of the consumer $2, and returns the ids of those that are new. The hashes are in hex.
@@ -102,7 +103,8 @@ SELECT pg_current_xact_id_if_assigned(),
     (SELECT true FROM unnest((SELECT $2)) AS claim (id),
         LATERAL (SELECT FROM {dead_letters} WHERE message_id = claim.id AND consumer_name = $3 LIMIT 1) AS letter
         LIMIT 1),
-    pg_backend_pid(), set_config('lock_timeout', COALESCE($1, {lock_timeout}), true), {unless_read_only}, {flush_commit};
+    pg_backend_pid(), set_config('lock_timeout', COALESCE($1, {lock_timeout}), true),
+    concat({unless_read_only}, {flush_commit});
 
 -- name: fence
 -- Returns $1 if that is the id of the open transaction. Otherwise it divides by zero, because only an error stops the
@@ -210,8 +212,8 @@ FROM unnest({ids}::text[], {times}::bigint[]) AS message (id, created), LATERAL 
 
 -- name: adopt_claim
 -- Identifies the transaction of a rerun that has locked an existing claim, and restores the pool's lock timeout.
-SELECT pg_current_xact_id(), pg_backend_pid(), set_config('lock_timeout', {lock_timeout}, true), {unless_read_only},
-    {flush_commit};
+SELECT pg_current_xact_id(), pg_backend_pid(), set_config('lock_timeout', {lock_timeout}, true),
+    concat({unless_read_only}, {flush_commit});
 
 -- name: watermark
 -- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a

@@ -18,7 +18,7 @@ use crate::maintenance::{has_hooks, inspect, migrate_tables};
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
 use crate::records::{
-    DatabaseRisks, NotRegistered, check_broker, is_new_installation, record_broker,
+    DatabaseRisks, NotRegistered, broker_risks, check_broker, is_new_installation, record_broker,
     recorded_namespace,
 };
 use crate::settings::{BrokerName, SourceConfig};
@@ -85,6 +85,9 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         if is_new {
             let risks = config.risks().at_startup(&config.pool, statements).await;
             problems.extend(risks.unwrap_or_else(|problem| vec![problem]));
+            if let Some(publisher) = publisher {
+                problems.extend(broker_risks::refusal(publisher.as_ref(), INSPECT_TIMEOUT).await);
+            }
         }
     }
     let mut inspections = Vec::new();
@@ -117,7 +120,13 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
             let session_config = session_config.with_fault(config.fault.clone());
             let has_hooks = has_hooks(&config.pool, session_config.statements()).await;
             let session_config = session_config.with_hooks(has_hooks);
-            assemble(config, session_config, clock, inspected)
+            assemble(
+                config,
+                session_config,
+                inspection.isolation,
+                clock,
+                inspected,
+            )
         }
         _ => None,
     };

@@ -902,10 +902,13 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # Errors
     ///
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
-    /// broker-assigned ids, missing tables, or settings that break the guarantee. Settings that only weaken durability
-    /// are logged as warnings. The database must accept a trial claim, which is rolled back. A valid configuration is
-    /// still rejected if it changes [id rules](crate::guide::operating#consumer-records) that may be in use, until an
-    /// operator accepts that change.
+    /// broker-assigned ids, missing tables, or settings that break the guarantee. The database must accept a trial
+    /// claim, which is rolled back. A valid configuration is still rejected if it changes
+    /// [id rules](crate::guide::operating#consumer-records) that may be in use or renames a consumer, until an operator
+    /// accepts that change.
+    ///
+    /// A new installation, which has no consumer or relay on record, is also rejected if a server's setup can lose or
+    /// leak data. Any other gets [an alert](crate::monitor::AlertKind::UnsafeSetup) instead.
     ///
     /// # Cancel safety
     ///

@@ -7,7 +7,6 @@ pub(crate) mod local;
 mod outcome;
 mod resends;
 mod rests;
-pub(crate) mod risk;
 mod round;
 mod schedule;
 mod send;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use inbox_core::__internal::with_causes;
 use inbox_core::adapter::{PublishRisk, Publisher};
 
+use super::risks::report_risks;
 use crate::context::Context;
 use crate::db::InboxDatabase;
 use crate::observe::Subject;
-use crate::records::report_risks;
 use crate::task::timeout;
 
 /// The number of poll intervals between checks.

@@ -1,6 +1,7 @@
 //! The settings that all processes must agree on, which each one records in the database when it starts: id rules,
 //! retention, standbys, the outbox's broker and the namespace.
 
+pub(crate) mod broker_risks;
 mod consumers;
 mod id_rules;
 mod namespace;

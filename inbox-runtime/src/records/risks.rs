@@ -34,7 +34,7 @@ pub(crate) async fn is_new_installation<Db: InboxDatabase>(
 }
 
 /// Raises the alert of a subject, or clears it if there are no `risks`. Each of those ends with its remedy.
-pub(crate) fn report_risks(alerts: &Alerts, server: &str, risks: &[String]) {
+pub(super) fn report_risks(alerts: &Alerts, server: &str, risks: &[String]) {
     let detail = (!risks.is_empty()).then(|| {
         AlertDetail::new(format!("the setup of {server} is unsafe")).cause(risks.join(". Also, "))
     });

@@ -27,6 +27,8 @@ mod duplicates;
 #[cfg(feature = "servers")]
 mod durability;
 #[cfg(feature = "servers")]
+mod exposure;
+#[cfg(feature = "servers")]
 mod frozen;
 #[cfg(feature = "servers")]
 mod kit;

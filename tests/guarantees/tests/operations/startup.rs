@@ -537,11 +537,8 @@ mod sqlite_only {
     use std::path::{Path, PathBuf};
 
     use super::*;
-    use inbox_guarantees::EventLog;
     use sqlx::Sqlite;
-    use sqlx::sqlite::{
-        SqliteConnectOptions, SqliteJournalMode, SqliteLockingMode, SqliteSynchronous,
-    };
+    use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteLockingMode};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_in_memory_database_is_rejected_with_a_fix() {
@@ -607,25 +604,6 @@ mod sqlite_only {
         });
         let refused = build(exclusive.await).await.unwrap_err();
         assert_reported(&refused, &["locking_mode = exclusive", "normal"]);
-    }
-
-    /// SQLite deletes the journal without syncing its directory. If it reappears, it undoes the last commit.
-    #[tokio::test]
-    async fn a_journal_that_a_power_cut_can_bring_back_is_reported() {
-        let (log, _guard) = EventLog::of_thread();
-        let sandbox = Sqlite::fresh(2).await;
-        let file = Path::new(&sandbox.url);
-        let told = "journal_mode = delete with synchronous = FULL";
-        let extra = pool(file.with_extension("extra"), |options| {
-            options.synchronous(SqliteSynchronous::Extra)
-        });
-        build(extra.await).await.unwrap();
-        build(sandbox.pool.clone()).await.unwrap();
-        assert!(!log.text().contains(told), "{}", log.text());
-        build(pool(file.with_extension("delete"), |options| options).await)
-            .await
-            .unwrap();
-        assert!(log.text().contains(told), "{}", log.text());
     }
 }
 

@@ -1,13 +1,15 @@
-//! The check says what a failover to a MariaDB or MySQL replica would lose.
+//! The check and `build()` say what a failover to a MariaDB or MySQL replica would lose.
 
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{TestDatabase as _, eventually};
+use inbox_runtime::Inbox;
 use inbox_runtime::admin::Admin;
+use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::schema::Tables;
 use sqlx::{MySql, MySqlPool};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_check_warns_until_commits_wait_for_the_replica() {
+async fn the_check_warns_and_a_new_installation_is_refused_until_commits_wait_for_the_replica() {
     let servers = ["log_bin = binlog", "server_id = 2"]
         .map(|setting| OwnServer::start_with("mysql", "MYSQL_EXTRA_CONF", setting));
     let [primary, replica] = servers
@@ -40,9 +42,14 @@ async fn the_check_warns_until_commits_wait_for_the_replica() {
     MySql::run(&replica, &follow).await;
     eventually("the check warns", || warns("a failover loses")).await;
 
+    let relay = || Inbox::builder(primary.clone()).relay(MemoryBroker::new());
+    let error = relay().build().await.unwrap_err().to_string();
+    assert!(error.contains("AFTER_SYNC"), "{error}");
+
     let wait = format!(
         "SET GLOBAL rpl_semi_sync_{source}_wait_point = AFTER_SYNC, GLOBAL rpl_semi_sync_{source}_enabled = ON"
     );
     MySql::run(&primary, &wait).await;
     eventually("the warning ends", || async { !warns("a failover").await }).await;
+    relay().build().await.unwrap();
 }

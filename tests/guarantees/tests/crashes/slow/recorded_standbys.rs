@@ -1,4 +1,5 @@
-//! A relay or process with a weaker setting still waits for the standbys that another one has required.
+//! A relay or process with a weaker setting still waits for the standbys that another one has required. One without
+//! a setting is told about a standby that nobody waits for.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use inbox_guarantees::replication::{Cluster, Replication};
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, eventually, from_orders, order};
 use inbox_runtime::admin::Admin;
 use inbox_runtime::config::Durability;
-use inbox_runtime::monitor::Monitor;
+use inbox_runtime::monitor::{AlertKind, Monitor};
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{Inbox, MessageId, Outcome, Tx, inbox_handler};
@@ -33,7 +34,10 @@ async fn book(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx:
 async fn a_running_relay_waits_for_the_standbys_of_consumers_and_other_relays() {
     let cluster = Cluster::start(Replication::Asynchronous).await;
     let sandbox = &cluster.sandbox;
-    let builder = || Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
+    let builder = || {
+        let builder = Inbox::builder(cluster.pool("billing", 8)).poll_interval(POLL);
+        builder.durability(Durability::primary())
+    };
     let relay = builder()
         .relay(sandbox.broker.clone())
         .build()
@@ -89,6 +93,7 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
         builder
             .source("orders", sandbox.broker.queue("orders"))
             .register(book::handler())
+            .durability(Durability::primary())
             .commit_timeout(Duration::from_secs(2))
     };
     let earlier = builder().build().await.unwrap();
@@ -117,4 +122,30 @@ async fn every_process_of_a_consumer_waits_for_its_standbys() {
     sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(sandbox.ledger_total().await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_asynchronous_standby_stops_a_new_installation_and_raises_an_alert_in_others() {
+    let cluster = Cluster::start(Replication::Asynchronous).await;
+    let builder = || {
+        let inbox = cluster.sandbox.inbox_on(cluster.pool("billing", 8));
+        inbox.register(book::handler())
+    };
+    for privileges in [
+        "GRANT pg_read_all_stats TO inbox",
+        "REVOKE pg_read_all_stats FROM inbox",
+    ] {
+        Postgres::run(&cluster.admin, privileges).await;
+        let error = builder().build().await.unwrap_err().to_string();
+        for remedy in ["Durability::standbys(1)", "Durability::primary()"] {
+            assert!(error.contains(remedy), "{error}");
+        }
+    }
+    for (builder, has_alert) in [
+        (builder().durability(Durability::primary()), false),
+        (builder(), true),
+    ] {
+        let alerts = builder.build().await.unwrap().monitor().health().alerts;
+        assert_eq!(alerts.has(AlertKind::UnsafeSetup), has_alert);
+    }
 }
