@@ -304,8 +304,8 @@ on_each_database_tiered!(
             assert!(alert.contains(advice) && !alert.contains("reassign"), "{alert}");
         }
         service.kill(billing::register(service.reading("empty"))).await;
-        // At most the stored message is done. The others are leased, or dead-lettered again.
-        assert!(service.left(PRODUCTION).await >= 2);
+        // Two commits can be in flight at the kill. The rejected message is still leased, or dead-lettered again.
+        assert!(service.left(PRODUCTION).await >= 1);
         renamed.stop().await;
 
         // After the rollback, it is the new name that needs the separate process.
