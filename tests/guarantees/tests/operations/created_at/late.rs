@@ -1,5 +1,7 @@
 //! A message whose claim may have been purged, or whose time is invalid, never runs without an operator's decision.
 
+use std::time::Duration;
+
 use inbox_guarantees::dispatch::InBatches;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase as _, accept_ids, eventually, from_orders,
@@ -9,7 +11,7 @@ use inbox_runtime::admin::{AdminError, ReplayOutcome};
 use inbox_runtime::config::Partitions;
 use inbox_runtime::testing::TestInbox;
 use inbox_runtime::{HandlerError, MessageId, Outcome, SourceConfig, State, Tx, inbox_handler};
-use sqlx::{Executor as _, Postgres};
+use sqlx::{Executor as _, MySql, Postgres};
 
 use super::timeline::{Billing, DAY, HOUR, Timeline, created, with_other_payload};
 
@@ -475,4 +477,27 @@ async fn a_purge_between_the_snapshot_of_a_claim_and_its_insert_does_not_let_a_c
         timeline.until_idle().await;
         assert_eq!(timeline.sorted_ledger().await, ["m-1"]);
     }
+}
+
+/// At InnoDB's REPEATABLE READ, the watermark is read before the claim.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_between_the_lookups_of_a_mysql_claim_and_its_insert_does_not_let_a_copy_run() {
+    const WAIT_BEFORE_INSERT: &str = "CREATE TRIGGER wait BEFORE INSERT ON inbox_processed_messages FOR EACH ROW \
+        SET @waited = GET_LOCK(DATABASE(), 60) + RELEASE_LOCK(DATABASE())";
+    let timeline = Timeline::<MySql>::new(None).await;
+    let inbox = timeline.inbox().register(mysql::charge::handler());
+    let _running = inbox.claim_timeout(Duration::from_secs(20)).start().await;
+    timeline.deliver([timeline.old("m-1")]).await;
+    timeline.age().await;
+    timeline.sandbox.run(WAIT_BEFORE_INSERT).await;
+    let mut lock = timeline.sandbox.pool.acquire().await.unwrap();
+    lock.execute("DO GET_LOCK(DATABASE(), 60)").await.unwrap();
+
+    timeline.sandbox.publish(timeline.old("m-1"));
+    MySql::until_one_waits(&timeline.sandbox.pool).await;
+    timeline.purge().await;
+    assert_eq!(timeline.sandbox.claims_total().await, 0);
+    lock.execute("DO RELEASE_LOCK(DATABASE())").await.unwrap();
+    timeline.until_idle().await;
+    assert_eq!(timeline.sorted_ledger().await, ["m-1"]);
 }
