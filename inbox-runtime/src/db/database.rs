@@ -369,12 +369,13 @@ pub(crate) trait Replicating: Sessions {
         ready(Ok(Server::NONE))
     }
 
-    /// Reports that a failover could lose acknowledged messages. Runs on a connection without a transaction.
-    fn check_failover(
+    /// Reports that a failover or a power failure could lose acknowledged messages. Runs on a connection without a
+    /// transaction.
+    fn check_durability(
         _conn: &mut Self::Connection,
         _statements: &Self::Statements,
-    ) -> impl Future<Output = sqlx::Result<Option<Finding>>> + Send {
-        ready(Ok(None))
+    ) -> impl Future<Output = sqlx::Result<Vec<Finding>>> + Send {
+        ready(Ok(Vec::new()))
     }
 
     /// Reads the state of replication, on a connection without a transaction.

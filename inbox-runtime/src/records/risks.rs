@@ -41,10 +41,10 @@ pub(super) fn report_risks(alerts: &Alerts, server: &str, risks: &[String]) {
     alerts.set(AlertKind::UnsafeSetup, detail);
 }
 
-/// The checks of the database's replicas and privileges.
+/// The checks of the database's durability and privileges.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DatabaseRisks {
-    /// Set if the application has stated its durability, so that its replicas need no check.
+    /// Set if the application has stated its durability, so that it needs no check.
     pub(crate) has_durability: bool,
 }
 
@@ -59,12 +59,14 @@ impl DatabaseRisks {
             let mut conn = ConnectionGuard::acquire(pool).await?;
             let mut findings = Vec::from_iter(Db::check_access(&mut conn.conn, statements).await?);
             if !self.has_durability {
-                findings.extend(match Db::check_failover(&mut conn.conn, statements).await {
-                    Err(sqlx::Error::Database(error)) => {
-                        Some(Finding::failover_not_checked(error.message()))
-                    }
-                    checked => checked?,
-                });
+                findings.extend(
+                    match Db::check_durability(&mut conn.conn, statements).await {
+                        Err(sqlx::Error::Database(error)) => {
+                            vec![Finding::failover_not_checked(error.message())]
+                        }
+                        checked => checked?,
+                    },
+                );
             }
             conn.done();
             Ok(findings)

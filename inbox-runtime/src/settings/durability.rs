@@ -26,7 +26,8 @@ pub struct Durability(Option<Standbys>);
 impl Durability {
     /// Relies on the primary's own commit rules, including its synchronous replication.
     ///
-    /// Stating this accepts that a failover to an asynchronous replica loses the latest acknowledged messages.
+    /// Stating this accepts that a failover to an asynchronous replica loses the latest acknowledged messages, as does a
+    /// power failure of a MariaDB server that has a binary log and `sync_binlog = 0`.
     ///
     /// # Examples
     ///

@@ -188,7 +188,7 @@ fn check_server(
         }
     }
     let flush = settings.get("innodb_flush_log_at_trx_commit");
-    if let Some(flush) = flush.filter(|flush| *flush != "1") {
+    if let Some(flush) = flush.filter(|flush| !matches!(*flush, "1" | "3")) {
         findings.push(Finding::warning(format!(
             "innodb_flush_log_at_trx_commit = {flush}: a crash of the server can lose a commit after its message was \
              acked; set it to 1"
@@ -196,7 +196,8 @@ fn check_server(
     }
     if settings.is_on("log_bin") {
         let sync = settings.get("sync_binlog");
-        if let Some(sync) = sync.filter(|sync| *sync != "1") {
+        if let Some(sync) = sync.filter(|sync| *sync != "1" && !has_default_sync(settings, flavor))
+        {
             findings.push(Finding::warning(format!(
                 "sync_binlog = {sync}: a crash of the server can lose a commit after its message was acked; set it to 1"
             )));
@@ -304,35 +305,58 @@ async fn check_transaction(
 }
 
 impl Replicating for MySql {
-    async fn check_failover(
+    async fn check_durability(
         conn: &mut MySqlConnection,
-        _: &Statements,
-    ) -> sqlx::Result<Option<Finding>> {
+        statements: &Statements,
+    ) -> sqlx::Result<Vec<Finding>> {
         let settings = Settings::read(conn, "VARIABLES").await?;
         if !settings.is_on("log_bin") {
-            return Ok(None);
+            return Ok(Vec::new());
         }
-        let status = Settings::read(conn, "GLOBAL STATUS").await?;
-        let count = |name: &str| status.get(name)?.parse::<usize>().ok();
-        // Only MariaDB counts its replicas without a privilege.
-        let replicas = match count("Slaves_connected") {
-            Some(replicas) => replicas,
-            None => all_rows::<Self>(conn, "SHOW REPLICAS").await?.len(),
-        };
-        // MariaDB also counts backups and other readers of the log, which do not register as replicas.
-        if replicas > 0 && count("Slave_connections") == Some(0) {
-            let why = "a client reads the binary log, but has not registered as a replica";
-            return Ok(Some(Finding::failover_not_checked(why)));
+        let mut findings = Vec::from_iter(check_replicas(conn, &settings).await?);
+        // With the value 3, InnoDB flushes the commit itself.
+        if has_default_sync(&settings, statements.flavor)
+            && settings.get("innodb_flush_log_at_trx_commit") != Some("3")
+        {
+            findings.push(Finding::lossy_commits(
+                "the binary log is on with sync_binlog = 0, so a power failure",
+                "set it to 1",
+            ));
         }
-        // Unlike the setting, the status turns off when replication falls back to asynchronous after a timeout.
-        let waits = ["source", "master"].into_iter().any(|role| {
-            status.is_on(&format!("Rpl_semi_sync_{role}_status"))
-                && settings.get(&format!("rpl_semi_sync_{role}_wait_point")) == Some("AFTER_SYNC")
-                && count(&format!("Rpl_semi_sync_{role}_clients")) >= Some(replicas)
-        });
-        let remedy = "use semisynchronous replication with the wait point AFTER_SYNC";
-        Ok((replicas > 0 && !waits).then(|| Finding::lossy_failover("all replicas", remedy)))
+        Ok(findings)
     }
+}
+
+/// Returns `true` for MariaDB's default, which no operator has to choose. Its InnoDB leaves flushing a commit to the
+/// binary log, which by default is never flushed.
+fn has_default_sync(settings: &Settings, flavor: Flavor) -> bool {
+    flavor.is_mariadb && settings.get("sync_binlog") == Some("0")
+}
+
+async fn check_replicas(
+    conn: &mut MySqlConnection,
+    settings: &Settings,
+) -> sqlx::Result<Option<Finding>> {
+    let status = Settings::read(conn, "GLOBAL STATUS").await?;
+    let count = |name: &str| status.get(name)?.parse::<usize>().ok();
+    // Only MariaDB counts its replicas without a privilege.
+    let replicas = match count("Slaves_connected") {
+        Some(replicas) => replicas,
+        None => all_rows::<MySql>(conn, "SHOW REPLICAS").await?.len(),
+    };
+    // MariaDB also counts backups and other readers of the log, which do not register as replicas.
+    if replicas > 0 && count("Slave_connections") == Some(0) {
+        let why = "a client reads the binary log, but has not registered as a replica";
+        return Ok(Some(Finding::failover_not_checked(why)));
+    }
+    // Unlike the setting, the status turns off when replication falls back to asynchronous after a timeout.
+    let waits = ["source", "master"].into_iter().any(|role| {
+        status.is_on(&format!("Rpl_semi_sync_{role}_status"))
+            && settings.get(&format!("rpl_semi_sync_{role}_wait_point")) == Some("AFTER_SYNC")
+            && count(&format!("Rpl_semi_sync_{role}_clients")) >= Some(replicas)
+    });
+    let remedy = "use semisynchronous replication with the wait point AFTER_SYNC";
+    Ok((replicas > 0 && !waits).then(|| Finding::lossy_failover("all replicas", remedy)))
 }
 
 /// All settings or status variables, by name.

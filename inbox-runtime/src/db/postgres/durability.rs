@@ -86,10 +86,10 @@ impl Replicating for Postgres {
         one_row::<Self>(conn, flush).await?.integer(0).map(Server)
     }
 
-    async fn check_failover(
+    async fn check_durability(
         conn: &mut PgConnection,
         statements: &Statements,
-    ) -> sqlx::Result<Option<Finding>> {
+    ) -> sqlx::Result<Vec<Finding>> {
         let select = format!(
             "SELECT count(*) AS consumers, string_agg(format('`%s`', consumer_name), ', ' ORDER BY consumer_name) \
              FILTER (WHERE standbys IS NULL) AS exposed FROM {}",
@@ -98,12 +98,12 @@ impl Replicating for Postgres {
         let recorded = one_row::<Self>(conn, select).await?;
         let exposed = match recorded.optional_text("exposed")? {
             Some(names) => names,
-            None if recorded.flag("consumers")? => return Ok(None),
+            None if recorded.flag("consumers")? => return Ok(Vec::new()),
             None => "every consumer".to_owned(),
         };
         if statements.citus.is_some() {
             let why = "the standbys of Citus nodes are not visible; use synchronous replication on every node";
-            return Ok(Some(Finding::failover_not_checked(why)));
+            return Ok(vec![Finding::failover_not_checked(why)]);
         }
         let standbys = one_row::<Self>(conn, ASYNCHRONOUS).await?;
         let grant = format!(
@@ -112,14 +112,16 @@ impl Replicating for Postgres {
         );
         let is_hidden = standbys.flag("hidden")?;
         let Some(names) = standbys.optional_text("names")? else {
-            return Ok(is_hidden.then(|| Finding::failover_not_checked(&grant)));
+            return Ok(Vec::from_iter(
+                is_hidden.then(|| Finding::failover_not_checked(&grant)),
+            ));
         };
         let mut remedy = format!("set `.durability(Durability::standbys(1))` for {exposed}");
         if is_hidden {
             remedy += &format!(" and {grant}");
         }
         let standbys = format!("the standbys {names}");
-        Ok(Some(Finding::lossy_failover(&standbys, &remedy)))
+        Ok(vec![Finding::lossy_failover(&standbys, &remedy)])
     }
 
     async fn replication(

@@ -69,12 +69,18 @@ impl Finding {
         }
     }
 
+    /// Reports that `event` loses commits that the server has confirmed.
+    pub(in crate::db) fn lossy_commits(event: &str, remedy: &str) -> Self {
+        Self::risk(format!(
+            "{event} loses the latest acknowledged messages; {remedy}, or accept that with \
+             `.durability(Durability::primary())`"
+        ))
+    }
+
     /// Reports that commits do not wait for `standbys`.
     pub(in crate::db) fn lossy_failover(standbys: &str, remedy: &str) -> Self {
-        Self::risk(format!(
-            "commits do not wait for {standbys}, so a failover loses the latest acknowledged messages; {remedy}, or \
-             accept that with `.durability(Durability::primary())`"
-        ))
+        let event = format!("commits do not wait for {standbys}, so a failover");
+        Self::lossy_commits(&event, remedy)
     }
 
     /// Warns that the state of replication is unknown.

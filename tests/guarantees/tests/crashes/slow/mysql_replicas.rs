@@ -1,16 +1,19 @@
-//! The check and `build()` say what a failover to a MariaDB or MySQL replica would lose.
+//! The check and `build()` say what a MariaDB or MySQL server with a binary log would lose.
 
+use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::servers::OwnServer;
 use inbox_guarantees::{TestDatabase as _, eventually};
 use inbox_runtime::Inbox;
 use inbox_runtime::admin::Admin;
 use inbox_runtime::brokers::memory::MemoryBroker;
+use inbox_runtime::config::Durability;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
 use sqlx::{MySql, MySqlPool};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_check_warns_and_a_new_installation_is_refused_until_commits_wait_for_the_replica() {
-    let servers = ["log_bin = binlog", "server_id = 2"]
+    let servers = ["log_bin = binlog\nsync_binlog = 1", "server_id = 2"]
         .map(|setting| OwnServer::start_with("mysql", "MYSQL_EXTRA_CONF", setting));
     let [primary, replica] = servers
         .each_ref()
@@ -52,4 +55,35 @@ async fn the_check_warns_and_a_new_installation_is_refused_until_commits_wait_fo
     MySql::run(&primary, &wait).await;
     eventually("the warning ends", || async { !warns("a failover").await }).await;
     relay().build().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_binary_log_that_is_not_flushed_by_default_is_refused_until_it_is_accepted() {
+    let server = OwnServer::start_with("mysql", "MYSQL_EXTRA_CONF", "log_bin = binlog");
+    let pool = MySqlPool::connect_lazy(&server.url("MYSQL_URL")).unwrap();
+    inbox_runtime::migrate(&pool).await.unwrap();
+    let report = Admin::check(&pool, &Tables::default()).await.unwrap();
+    assert_eq!(
+        report.warnings.concat().matches("sync_binlog = 0").count(),
+        1
+    );
+
+    // On MySQL, that value is the operator's choice.
+    let is_default = MySql::number(&pool, "SELECT VERSION() LIKE '%MariaDB%'").await == 1;
+    let broker = MemoryBroker::new();
+    let relay = || Inbox::builder(pool.clone()).relay(broker.clone());
+    let refusal = relay().build().await.err().map(|error| error.to_string());
+    assert_eq!(
+        refusal.map(|text| text.contains("sync_binlog = 0")),
+        is_default.then_some(true)
+    );
+
+    let has_alert = async |builder: inbox_runtime::InboxBuilder<MySql>| {
+        let health = builder.build().await.unwrap().monitor().health();
+        health.alerts.has(AlertKind::UnsafeSetup)
+    };
+    assert!(!has_alert(relay().durability(Durability::primary())).await);
+    assert_eq!(has_alert(relay()).await, is_default);
+    MySql::run(&pool, "SET GLOBAL sync_binlog = 1").await;
+    assert!(!has_alert(relay()).await);
 }
