@@ -71,13 +71,19 @@ fn state(kind: RecordKind) -> Cell {
 }
 
 fn detail(record: &MessageRecord) -> Cell {
+    let head = record.detail.as_deref().map(|id| format!("`{id}`, "));
+    let head = head.unwrap_or_default();
     Cell::text(match record.kind {
         RecordKind::Waiting(WaitingState::Due) => "its consumer is busy, paused or not running",
         RecordKind::Waiting(WaitingState::Delayed) => "delayed until its next attempt",
         RecordKind::Waiting(WaitingState::Scheduled) => "scheduled with `not_before`",
-        RecordKind::Waiting(WaitingState::Queued) => "behind a message with its ordering key",
+        RecordKind::Waiting(WaitingState::Queued) => {
+            return Cell::text(format!("behind {head}a message with its ordering key"));
+        }
         RecordKind::Waiting(WaitingState::Blocked) => {
-            "blocked by a failed message with its ordering key"
+            return Cell::text(format!(
+                "blocked by {head}a failed message with its ordering key"
+            ));
         }
         RecordKind::Blocking => "its ordering key is blocked",
         _ => record.detail.as_deref().unwrap_or_default(),

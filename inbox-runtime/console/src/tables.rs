@@ -645,7 +645,7 @@ pub(super) const fn why_waiting(entry: &WaitingEntry) -> &'static str {
         WaitingState::Scheduled => "This message is waiting for its `not_before` time.",
         WaitingState::Queued => "This message runs after the earlier messages of its ordering key.",
         WaitingState::Blocked => {
-            "An earlier message of its ordering key has failed. Resolve that one first."
+            "An earlier message of its ordering key has failed. Resolve that one first; `inbox blocked list` shows it."
         }
         _ => "This message is waiting.",
     }

@@ -14,6 +14,7 @@ use crate::db::tables::erase::{
 };
 use crate::db::tables::filter::{Filter, MAX_ID_RANGES};
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
+use crate::db::tables::stored::heads::head_message;
 use crate::db::values::letter_status::{IS_CLOSED_LETTER, IS_DISCARDED};
 use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Processing, Stopped};
 use crate::db::values::status::OutboxStatus::Sent;
@@ -60,7 +61,8 @@ pub struct MessageRecord {
     pub message_type: Option<String>,
     /// The correlation id of a processed message.
     pub correlation_id: Option<String>,
-    /// A dead letter's reason, a step's name, or a published message's destination.
+    /// A dead letter's reason, a step's name, a published message's destination, or the id of the message that holds up
+    /// a waiting message's ordering key.
     pub detail: Option<String>,
     /// The id of a published message.
     pub published_id: Option<String>,
@@ -286,6 +288,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
             condition,
             id: "id",
             message_type: "message_type",
+            detail: &head_message(messages),
             failure: &format!("CASE WHEN status = {Pending} THEN last_error END"),
             has_content: IS_NOT_ERASED,
             ..Select::new::<Db>(messages, &kind, time)
@@ -439,24 +442,29 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
         row.optional_text("message_id")?,
         row.optional_text("tenant")?,
     );
-    Ok(MessageRecord {
-        kind: match &*row.text("kind")? {
-            "processed" => RecordKind::Processed,
-            "attempted" => RecordKind::Attempted,
-            "open" => RecordKind::DeadLettered,
-            "replayed" => RecordKind::Replayed,
-            "discarded" => RecordKind::Discarded,
-            "started" => RecordKind::StepStarted,
-            "completed" => RecordKind::StepCompleted,
-            "unsent" => RecordKind::Unsent,
-            "sent" => RecordKind::Sent,
-            name => match MessageStatus::parse(name) {
-                Some(Done) => RecordKind::Retained,
-                Some(Processing) => RecordKind::Running,
-                Some(Stopped) => RecordKind::Blocking,
-                _ => RecordKind::Waiting(WaitingState::parse(name)),
-            },
+    let kind = match &*row.text("kind")? {
+        "processed" => RecordKind::Processed,
+        "attempted" => RecordKind::Attempted,
+        "open" => RecordKind::DeadLettered,
+        "replayed" => RecordKind::Replayed,
+        "discarded" => RecordKind::Discarded,
+        "started" => RecordKind::StepStarted,
+        "completed" => RecordKind::StepCompleted,
+        "unsent" => RecordKind::Unsent,
+        "sent" => RecordKind::Sent,
+        name => match MessageStatus::parse(name) {
+            Some(Done) => RecordKind::Retained,
+            Some(Processing) => RecordKind::Running,
+            Some(Stopped) => RecordKind::Blocking,
+            _ => RecordKind::Waiting(WaitingState::parse(name)),
         },
+    };
+    let detail = row.optional_text("detail")?.map(|detail| match kind {
+        RecordKind::Waiting(_) => without_tenant(&detail, tenant.as_deref()),
+        _ => detail,
+    });
+    Ok(MessageRecord {
+        kind,
         // An imported claim may have no time.
         time: row
             .optional_time("time_micros")?
@@ -467,7 +475,7 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
         id: row.optional_integer("id")?,
         message_type: row.optional_text("message_type")?,
         correlation_id: row.optional_text("correlation_id")?,
-        detail: row.optional_text("detail")?,
+        detail,
         published_id: row.optional_text("published_id")?,
         failure: row
             .optional_text("failure")?

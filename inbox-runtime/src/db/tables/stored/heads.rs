@@ -77,6 +77,18 @@ pub(in crate::db) fn is_blocked<Db: Dialect>(tables: &TableNames) -> String {
     )
 }
 
+/// Returns the expression for the stored id of the head that a row waits behind, or NULL if it does not wait for one.
+pub(in crate::db) fn head_message(table: &str) -> String {
+    // The subquery renames its columns, as in `is_blocked`.
+    format!(
+        "CASE WHEN status = {Waiting} THEN (SELECT head_message FROM ( \
+             SELECT id AS head_id, consumer_name AS head_consumer, message_id AS head_message, \
+                 ordering_key AS head_key, status AS head_status \
+             FROM {table} WHERE {IS_NOT_OVER} AND status IN ({Pending}, {Processing}, {Stopped})) AS head \
+         WHERE head_consumer = consumer_name AND head_key = ordering_key ORDER BY head_status, head_id LIMIT 1) END"
+    )
+}
+
 /// Returns the SQL that follows `FROM .. AS head CROSS JOIN`, for the rows behind the head of each `head.head_key`.
 pub(in crate::db) fn followers<Db: Dialect>(table: &str, consumer: &str, limit: u64) -> String {
     let of_key = of_key(table, consumer);

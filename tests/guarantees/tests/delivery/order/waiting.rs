@@ -112,6 +112,12 @@ on_each_database!(
                 WaitingState::Blocked
             ]
         );
+        let found = admin
+            .find(&Filter::new().message_ids(["a-2"]))
+            .await
+            .unwrap();
+        let heads = Vec::from_iter(found.iter().map(|it| it.detail.as_deref()));
+        assert_eq!(heads, [Some("a-0")]);
 
         admin
             .messages()
