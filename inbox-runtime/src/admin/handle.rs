@@ -103,7 +103,7 @@ pub struct Admin<Db: InboxDatabase, R: Role = ReadOnly> {
 pub struct CheckReport {
     /// Findings that prevent an inbox from starting.
     pub problems: Vec<String>,
-    /// Findings that an inbox logs as warnings at startup, and those that stop only a new installation.
+    /// Findings that an inbox logs as warnings at startup, and those that need an option of its builder.
     pub warnings: Vec<String>,
 }
 
@@ -177,8 +177,9 @@ impl<Db: InboxDatabase> Admin<Db> {
     /// Runs the startup checks on a database, as an inbox with default settings would.
     ///
     /// The tables do not have to exist. Missing tables are listed in the report as problems. A pooler in
-    /// transaction mode is listed as a warning, because an inbox needs an option for it. So are a connected standby
-    /// whose promotion could lose acknowledged messages, and tables that are open to everyone.
+    /// transaction mode is listed as a warning, because an inbox needs an option for it. So is a connected standby
+    /// whose promotion could lose acknowledged messages. Tables that are open to everyone are a problem for a new
+    /// installation, and otherwise a warning.
     ///
     /// # Errors
     ///
@@ -214,10 +215,8 @@ impl<Db: InboxDatabase> Admin<Db> {
                 .push(Finding::warning(advice.to_string())),
             checked => checked?,
         }
-        let risks = DatabaseRisks {
-            has_durability: false,
-        };
-        let risks = risks.find(pool, &inspection.statements).await?;
+        let risks = DatabaseRisks::for_operator(pool, &inspection.statements);
+        let risks = without_statement_cache(risks).await?;
         inspection.findings.extend(risks);
         Ok(CheckReport {
             problems: texts(

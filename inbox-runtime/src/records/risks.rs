@@ -50,7 +50,7 @@ pub(crate) struct DatabaseRisks {
 
 impl DatabaseRisks {
     /// Returns the risks, and a warning if the replicas could not be checked.
-    pub(crate) async fn find<Db: InboxDatabase>(
+    async fn find<Db: InboxDatabase>(
         self,
         pool: &Pool<Db>,
         statements: &Db::Statements,
@@ -77,6 +77,31 @@ impl DatabaseRisks {
             checking,
         )
         .await
+    }
+
+    /// Returns the findings for an operator, who cannot see whether the application states its durability.
+    pub(crate) async fn for_operator<Db: InboxDatabase>(
+        pool: &Pool<Db>,
+        statements: &Db::Statements,
+    ) -> sqlx::Result<Vec<Finding>> {
+        let find = |has_durability| Self { has_durability }.find(pool, statements);
+        let mut findings = find(false).await?;
+        // The caller reports tables that are missing or unreadable.
+        if is_new_installation(pool, statements).await == Ok(true) {
+            let with_any_option = risks_among(find(true).await?);
+            for risk in findings
+                .iter_mut()
+                .filter(|it| it.severity == Severity::Risk)
+            {
+                match with_any_option.contains(&risk.text) {
+                    true => risk.severity = Severity::Problem,
+                    false => risk
+                        .text
+                        .insert_str(0, "a new installation must state its durability: "),
+                }
+            }
+        }
+        Ok(findings)
     }
 
     /// Logs the warnings, and returns the risks. The error is a startup problem.

@@ -2,6 +2,7 @@
 
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, environment};
+use inbox_runtime::admin::Admin;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::{Tx, inbox_handler};
@@ -53,6 +54,12 @@ async fn open_tables_stop_a_new_installation_and_raise_an_alert_in_others() {
         .find(|it| it.starts_with("REVOKE"))
         .unwrap();
     assert!(!revoke.contains("outbox"), "{revoke}");
+    let check = async || {
+        Admin::check(&sandbox.pool, &Tables::default())
+            .await
+            .unwrap()
+    };
+    assert!(check().await.problems.concat().contains(revoke));
     sandbox.run(revoke).await;
     let has_alert = async || {
         let running = inbox().start().await;
@@ -63,4 +70,6 @@ async fn open_tables_stop_a_new_installation_and_raise_an_alert_in_others() {
     assert!(!has_alert().await);
     sandbox.run(grant).await;
     assert!(has_alert().await);
+    let report = check().await;
+    assert!(report.problems.is_empty() && report.warnings.concat().contains(revoke));
 }
