@@ -221,8 +221,8 @@ impl Action {
                 format!("redirect {messages} from `{from}` to `{to}`")
             }
             Self::AcceptIds { consumer, .. } => format!(
-                "let consumer `{consumer}` change its id rules, which applies processed messages again if they are \
-                 redelivered"
+                "let consumer `{consumer}` change its id rules or its name, which applies processed messages again if \
+                 they are redelivered"
             ),
             Self::AcceptBroker(name) => {
                 format!("let relays send any message in the outbox to `{name}`")

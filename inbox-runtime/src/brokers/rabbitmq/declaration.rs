@@ -391,8 +391,8 @@ impl Declaration {
 
 fn not_declared(queue: &str, error: &lapin::Error) -> String {
     let remedy = if is_soft(error, &AMQPSoftError::PRECONDITIONFAILED) {
-        ": it exists with other settings, or its arguments conflict; change `declare` to match the queue, or remove \
-         the call"
+        ": it exists with other settings, or its arguments conflict; change `declare` to match the queue, or use \
+         a new queue, because settings cannot be edited"
     } else if is_soft(error, &AMQPSoftError::ACCESSREFUSED) {
         ": grant the `configure` permission, or remove the `declare` call"
     } else {

@@ -28,9 +28,9 @@ const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// The default delivery limit of a quorum queue since RabbitMQ 4.0.
 const DELIVERY_LIMIT: u32 = 20;
 
-const ORDER_REMEDY: &str = "declare the queue with the argument `x-single-active-consumer`; a quorum queue also needs \
-    `Declaration::unlimited_deliveries()`, `delivery_limit(u32::MAX)` on the source, and `SourceConfig::prefetch(1)`, \
-    with which keys run concurrently only in `mode = \"stored\"`";
+const ORDER_REMEDY: &str = "declare a new queue with the argument `x-single-active-consumer`, which an existing queue \
+    cannot get; a quorum queue also needs `Declaration::unlimited_deliveries()`, `delivery_limit(u32::MAX)` on the \
+    source, and `SourceConfig::prefetch(1)`, with which keys run concurrently only in `mode = \"stored\"`";
 
 const SET_POLICY: &str = "with a policy, and pass that to `RabbitMqSource::delivery_limit`";
 
