@@ -323,7 +323,7 @@ on_each_database_tiered!(
     async fn a_replayed_dead_letter_expires_and_gets_its_payload_back_if_it_fails_again() {
         let incident = Incident::<Db>::new().await;
         let (url, pool) = (&url_of(&incident.sandbox), &incident.sandbox.pool);
-        assert_eq!(found(url, "ok-2").await, ["invoices/waiting/blocked"]);
+        assert_eq!(found(url, "ok-2").await, ["invoices/waiting/blocked/bad-2"]);
         for (id, days) in [("bad-1", 8), ("bad-2", 6)] {
             let time = Db::in_seconds(-days * 86_400);
             let update = format!(
