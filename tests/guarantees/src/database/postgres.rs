@@ -134,7 +134,8 @@ impl TestDatabase for Postgres {
             if layout == Layout::Colocated {
                 // For the tests that insert claims by hand. Citus would refuse to send this to its workers.
                 let default = "SET LOCAL citus.enable_ddl_propagation = off;
-                    ALTER TABLE inbox_processed_messages ALTER tenant SET DEFAULT ''";
+                    ALTER TABLE inbox_processed_messages ALTER tenant SET DEFAULT '';
+                    ALTER TABLE inbox_partitioned_claims ALTER tenant SET DEFAULT ''";
                 Self::run(&sandbox.pool, default).await;
             }
             return sandbox;

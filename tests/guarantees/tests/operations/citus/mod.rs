@@ -668,13 +668,21 @@ async fn messages_wait_at_no_cost_while_the_worker_nodes_are_read_only() {
         cluster.sandbox.publish(cluster.message("1", "m-1"));
         let monitor = running.monitor();
         eventually("the inbox has tried", || async {
-            assert_eq!(cluster.sandbox.acks("m-1"), 0);
+            // The coordinator can still park the message, and it is then acked.
+            assert_eq!(
+                (monitor.total().processed, monitor.total().failures),
+                (0, 0)
+            );
             monitor.total().infrastructure >= 4
                 || matches!(monitor.health().database, Condition::Down { .. })
         })
         .await;
 
         set_read_only("off").await;
+        eventually("the message is processed", || async {
+            monitor.total().processed == 1
+        })
+        .await;
         cluster.sandbox.until_acked().await;
         running.stop().await;
         assert_eq!(cluster.bookings().await, ["1:m-1"]);
