@@ -25,9 +25,10 @@ async fn assert_missed<Db: TestDatabase>(
     catch_up_days: u32,
 ) {
     let running = inbox(0).start().await;
+    until_listed(sandbox, 1, AlertKind::MessagesMissed).await;
+    running.stop().await;
     let alerts = until_listed(sandbox, 1, AlertKind::MessagesMissed).await;
     assert_eq!(alerts.subjects(AlertKind::MessagesMissed), ["clock"]);
-    running.stop().await;
     let running = inbox(catch_up_days).start().await;
     eventually("the tick has run", || async {
         sandbox.count("ledger").await > 0
@@ -88,7 +89,6 @@ on_each_database!(
 
         // The kept claim says nothing about the other schedule.
         assert_missed(&sandbox, inbox, 366).await;
-        until_listed(&sandbox, 1, AlertKind::MessagesMissed).await;
         purge(&sandbox).await;
         assert_eq!(
             claimed(&sandbox, "settlement").await,
