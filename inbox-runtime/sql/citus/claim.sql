@@ -27,7 +27,6 @@ SELECT started,
     (SELECT true FROM unnest((SELECT $2)) AS claim (id),
         LATERAL (SELECT FROM {dead_letters} WHERE message_id = claim.id AND consumer_name = $3 LIMIT 1) AS letter
         LIMIT 1),
-    pg_backend_pid(),
     concat(pg_advisory_xact_lock_shared(started), CASE WHEN $1 IS NULL THEN {set_timeout}({lock_timeout}) END),
     {unless_read_only}
 FROM (SELECT (extract(epoch FROM now()) * 1000000)::bigint) AS transaction (started);

@@ -19,7 +19,7 @@ PREPARE {name} AS SELECT concat({unless_read_only}, {flush_commit});
 -- name: claim
 -- Claims one message. Inserts no row for a duplicate. It also does the work of `claimed`, which saves a statement.
 -- $1 message id, $2 consumer, $3 message type, $4 correlation id, $5 payload hash, $6 nonce.
--- {and_process} adds the process id, on servers that need it to interrupt a handler.
+-- {and_lock} takes an advisory lock on the nonce, on servers where another connection must find and end the transaction.
 --
 -- The lookup adds about 13% to a small message's server time. Forcing it to use the index would take four more
 -- statements. If the plan scans a small table instead, autovacuum's next ANALYZE replaces it once the table has grown.
@@ -28,7 +28,7 @@ INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id
 VALUES ($1, $2, $3, $4, $5, $6)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING pg_current_xact_id(),
-    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
+    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_lock},
     set_config('lock_timeout', {lock_timeout}, true), concat({unless_read_only}, {flush_commit});
 
 -- name: claim_unpartitioned
@@ -39,7 +39,7 @@ INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id
 VALUES ($1, $2, $3, $4, $5, $6, GREATEST(statement_timestamp(), to_timestamp($7)))
 ON CONFLICT (message_id, consumer_name) DO NOTHING
 RETURNING pg_current_xact_id(),
-    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
+    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_lock},
     set_config('lock_timeout', {lock_timeout}, true), concat({unless_read_only}, {flush_commit});
 
 -- name: claim_partitioned
@@ -48,7 +48,7 @@ INSERT INTO {partitioned} (message_id, consumer_name, message_type, correlation_
 VALUES ($1, $2, $3, $4, $5, $6, to_timestamp($7))
 ON CONFLICT (created_at, message_id, consumer_name) DO NOTHING
 RETURNING pg_current_xact_id(),
-    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_process},
+    EXISTS (SELECT FROM {dead_letters} WHERE message_id = $1 AND consumer_name = $2){and_lock},
     set_config('lock_timeout', {lock_timeout}, true), concat({unless_read_only}, {flush_commit});
 
 -- name: claim_many
@@ -58,7 +58,7 @@ INSERT INTO {processed} (message_id, consumer_name, message_type, correlation_id
 SELECT id, $2, type, correlation, decode(hash, 'hex'), $6
 FROM unnest($1, $3, $4, $5) AS claim (id, type, correlation, hash)
 ON CONFLICT (message_id, consumer_name) DO NOTHING
-RETURNING message_id;
+RETURNING message_id{and_lock};
 
 -- name: claim_timed
 -- Like `claim_many`, for messages with the creation times $7, in microseconds since 1970. The consumer's record decides
@@ -91,7 +91,7 @@ WITH claim AS (
     ON CONFLICT (message_id, consumer_name) DO NOTHING
     RETURNING message_id
 )
-SELECT message_id FROM partitioned UNION ALL SELECT message_id FROM unpartitioned;
+SELECT message_id{and_lock} FROM (TABLE partitioned UNION ALL TABLE unpartitioned) AS won;
 
 -- name: claimed
 -- Follows `claim_many` and `claim_timed`. Identifies the transaction for the fence, and replaces the claim's lock
@@ -103,7 +103,7 @@ SELECT pg_current_xact_id_if_assigned(),
     (SELECT true FROM unnest((SELECT $2)) AS claim (id),
         LATERAL (SELECT FROM {dead_letters} WHERE message_id = claim.id AND consumer_name = $3 LIMIT 1) AS letter
         LIMIT 1),
-    pg_backend_pid(), set_config('lock_timeout', COALESCE($1, {lock_timeout}), true),
+    set_config('lock_timeout', COALESCE($1, {lock_timeout}), true),
     concat({unless_read_only}, {flush_commit});
 
 -- name: fence
@@ -214,7 +214,7 @@ FROM unnest({ids}::text[], {times}::bigint[]) AS message (id, created), LATERAL 
 
 -- name: adopt_claim
 -- Identifies the transaction of a rerun that has locked an existing claim, and restores the pool's lock timeout.
-SELECT pg_current_xact_id(), pg_backend_pid(), set_config('lock_timeout', {lock_timeout}, true),
+SELECT pg_current_xact_id(), pg_try_advisory_xact_lock({nonce}), set_config('lock_timeout', {lock_timeout}, true),
     concat({unless_read_only}, {flush_commit});
 
 -- name: watermark

@@ -52,20 +52,21 @@ impl Claiming for Postgres {
     }
 
     async fn adopt_claim(backend: &mut Backend<Self>) -> sqlx::Result<ClaimMark> {
+        let mark = ClaimMark::random();
         // The claim has already identified the transaction if it inserted a row or is distributed.
         if backend.state.transaction == 0 {
+            backend.state.set_interruptible(Some(mark.nonce));
             let mut pipeline = Pipeline::new(backend);
-            let adopt = pipeline.push(pipeline.statements.sql.adopt_claim.text());
+            let adopt = &pipeline.statements.sql.adopt_claim;
+            let adopt = pipeline.push(adopt.fill(&[("nonce", &mark.nonce.to_string())]));
             pipeline.writable = Some(adopt);
             let results = pipeline.run().await?;
             let row = results.rows_of(adopt).first().ok_or_else(out_of_sync)?;
-            backend
-                .state
-                .record_claimed(transaction_of(row)?, row.integer(1)?);
+            backend.state.transaction = transaction_of(row)?;
         }
         Ok(ClaimMark {
             transaction: backend.state.transaction,
-            ..ClaimMark::random()
+            ..mark
         })
     }
 
@@ -147,6 +148,7 @@ pub(super) struct SentClaims<'a> {
 /// Adds BEGIN, the claims and, if any of them needs it, their history.
 pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -> SentClaims<'a> {
     let (claims, mark) = (group.claims, ClaimMark::random());
+    pipeline.state.set_interruptible(Some(mark.nonce));
     push_begin_unchecked(pipeline, group.begin);
     let lock_timeout = text(group.fails_on_lock.then_some(SHARED_LOCK_TIMEOUT));
     if group.fails_on_lock {
@@ -301,17 +303,16 @@ impl SentClaims<'_> {
         let results = results.checked()?;
         let identity = results.rows_of(self.claimed.unwrap_or(self.insert));
         let mut has_dead_letter = false;
-        let process = match identity {
+        match identity {
             [row] => {
                 self.mark.transaction = transaction_of(row)?;
                 has_dead_letter =
                     self.history.is_none() && row.0.try_get::<Option<bool>, _>(1)? == Some(true);
-                state.interrupt.as_ref().map_or(Ok(0), |_| row.integer(2))?
             }
-            [] if self.claimed.is_none() => 0,
+            [] if self.claimed.is_none() => {}
             _ => return Err(out_of_sync()),
-        };
-        state.record_claimed(self.mark.transaction, process);
+        }
+        state.transaction = self.mark.transaction;
         state.has_read_history = self.history.is_some();
 
         let won = ClaimOutcome::without_history(self.mark, has_dead_letter);

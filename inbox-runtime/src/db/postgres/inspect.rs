@@ -115,7 +115,7 @@ pub(super) async fn inspect(
     let role = text(&*settings.role).to_string();
     let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
     let functions = objects::functions(&names.plain);
-    let and_process = probe.is_err().then_some(", pg_backend_pid()");
+    let and_lock = probe.is_err().then_some(", pg_try_advisory_xact_lock($6)");
     let stronger_level = durability::stronger_level();
     let is_local = options.behind_pooler.to_string();
     let citus_guard = format!(", set_config('{}', '{}', {is_local})", GUARD.0, GUARD.1);
@@ -133,7 +133,7 @@ pub(super) async fn inspect(
         .with("role", &role)
         .with("is_local", &is_local)
         .with("stronger_level", &stronger_level)
-        .with("and_process", and_process.unwrap_or_default());
+        .with("and_lock", and_lock.unwrap_or_default());
     for (name, value) in restored.iter().chain(&functions) {
         files = files.with(name, value);
     }

@@ -9,16 +9,9 @@ use crate::db::driver::query::run;
 #[derive(Debug)]
 pub(super) struct Interrupt {
     pool: PgPool,
-    /// The transaction to end, if there is one.
-    pub(super) target: Option<Target>,
-}
-
-/// Both ids are needed: behind a pooler a process later serves other clients, and transaction ids are reused after a
-/// crash.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Target {
-    pub(super) transaction: i64,
-    pub(super) process: i64,
+    /// The nonce of the transaction to end, which holds an advisory lock on it. An id of the server's would not do,
+    /// because the statements that follow a claim may wait before the response with that id arrives.
+    pub(super) target: Option<i64>,
 }
 
 impl Interrupt {
@@ -35,13 +28,12 @@ impl Interrupt {
     }
 }
 
-async fn terminate(pool: PgPool, target: Target) -> sqlx::Result<()> {
+async fn terminate(pool: PgPool, nonce: i64) -> sqlx::Result<()> {
     let mut conn = pool.connect_options().connect().await?;
-    // Only the login role can see its sessions.
+    // Only the login role can end its sessions.
     let terminate = format!(
-        "SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
-         WHERE pid = {} AND backend_xid = xid('{}'::xid8)",
-        target.process, target.transaction
+        "SET LOCAL ROLE NONE; SELECT pg_terminate_backend(pid) FROM pg_locks \
+         WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = {nonce}"
     );
     run::<Postgres>(&mut conn, terminate).await?;
     conn.close().await

@@ -8,7 +8,7 @@ use sqlx::{PgConnection, Postgres, Row as _};
 
 use super::dialect::{INDEX_PLANS, Statements};
 use super::errors::{DIVISION_BY_ZERO, sqlstate};
-use super::interrupt::{Interrupt, Target};
+use super::interrupt::Interrupt;
 use super::prepared::{Prepared, inline};
 use crate::db::database::Backend;
 use crate::db::driver::query::{QueryResults, Row, out_of_sync, read_only};
@@ -56,18 +56,9 @@ impl State {
         }
     }
 
-    pub(super) fn record_claimed(&mut self, transaction: i64, process: i64) {
-        self.transaction = transaction;
-        let target = Target {
-            transaction,
-            process,
-        };
-        self.set_interruptible((transaction != 0).then_some(target));
-    }
-
-    /// Sets the transaction to end if the session is dropped. Pass `None` before each COMMIT, because a commit that is
-    /// interrupted while it waits for a standby would be visible, but not replicated.
-    pub(super) const fn set_interruptible(&mut self, target: Option<Target>) {
+    /// Sets the nonce of the transaction to end if the session is dropped. Pass `None` before each COMMIT, because a
+    /// commit that is interrupted while it waits for a standby would be visible, but not replicated.
+    pub(super) const fn set_interruptible(&mut self, target: Option<i64>) {
         if let Some(interrupt) = &mut self.interrupt {
             interrupt.target = target;
         }
