@@ -49,6 +49,6 @@ SELECT $1, num_nulls(
 SELECT message_id, status, payload, message_type, 0 FROM {messages}
 WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
 UNION ALL
-SELECT message_id, 'dead', CASE WHEN discarded_at IS NULL THEN payload END, message_type, 1 FROM {dead_letters}
-WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
-    AND {is_blocking};
+SELECT message_id, NULL, NULL, NULL, 1 FROM (
+    SELECT message_id FROM {dead_letters} WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]) LIMIT 1
+) AS letter;
