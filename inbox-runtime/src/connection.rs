@@ -120,3 +120,9 @@ pub(crate) fn timed_out(what: &str) -> sqlx::Error {
     let text = format!("{what} timed out");
     io::Error::new(io::ErrorKind::TimedOut, text).into()
 }
+
+/// Describes a failure to read the server's settings or tables at startup.
+pub(crate) fn not_inspected<Db: InboxDatabase>(error: &sqlx::Error) -> String {
+    let why = startup_error::<Db>(error);
+    format!("the database cannot be inspected: {why}")
+}

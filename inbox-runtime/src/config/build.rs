@@ -12,7 +12,7 @@ use inbox_core::schema::{TableKind, Tables};
 use super::assemble::assemble;
 use super::checks;
 use super::values::{Config, identifies_for};
-use crate::connection::startup_error;
+use crate::connection::{not_inspected, startup_error};
 use crate::db::{InboxDatabase, InspectOptions, Inspection, SessionConfig, Severity};
 use crate::inbox::Inbox;
 use crate::maintenance::{has_hooks, inspect, migrate_tables};
@@ -231,13 +231,6 @@ async fn namespace<Db: InboxDatabase>(
         let why = startup_error::<Db>(&error);
         BuildError::of(format!("the namespace cannot be read or created: {why}"))
     })
-}
-
-fn not_inspected<Db: InboxDatabase>(error: &sqlx::Error) -> String {
-    format!(
-        "the database cannot be inspected: {}",
-        startup_error::<Db>(error)
-    )
 }
 
 fn source_checks<Db: InboxDatabase>(

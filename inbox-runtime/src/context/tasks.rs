@@ -37,8 +37,5 @@ pub(crate) fn is_busy<Db: InboxDatabase>(error: &sqlx::Error) -> bool {
 }
 
 pub(crate) fn is_outage<Db: InboxDatabase>(error: &sqlx::Error) -> bool {
-    matches!(
-        Db::classify(error),
-        ErrorClass::Outage | ErrorClass::Connection | ErrorClass::Stale
-    )
+    Db::classify(error).is_outage()
 }

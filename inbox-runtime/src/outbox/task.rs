@@ -227,7 +227,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
                 self.cx.record_failure(&mut self.health, &error);
                 tracing::debug!(error = text.masked(), "{what} yet");
             }
-            ErrorClass::Outage | ErrorClass::Connection | ErrorClass::Stale => {
+            class if class.is_outage() => {
                 self.cx.record_failure(&mut self.health, &error);
                 // After a failover, ids that the cursor has passed may be used again.
                 self.cursor = Cursor::default();

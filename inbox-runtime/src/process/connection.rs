@@ -231,9 +231,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
                 self.roll_back(session).await;
                 Retry::IN_PROGRESS_ELSEWHERE
             }
-            ErrorClass::Outage | ErrorClass::Connection | ErrorClass::Stale => {
-                infrastructure("the claim", &error)
-            }
+            class if class.is_outage() => infrastructure("the claim", &error),
             _ if Db::is_missing_partition(&error) => {
                 let detail = AlertDetail::new("a partition of claims is missing").remedy(
                     "if this lasts and `inbox status` shows no cause, end long transactions, and run \

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sqlx::Pool;
 
-use crate::connection::{STATEMENT_LIMIT, read, startup_error, with_timeout};
+use crate::connection::{STATEMENT_LIMIT, not_inspected, read, startup_error, with_timeout};
 use crate::context::Context;
 use crate::db::{ConsumerRows, Finding, InboxDatabase, RelayRow, RelayRows, Severity};
 use crate::observe::{AlertDetail, AlertKind, Alerts};
@@ -96,12 +96,7 @@ impl DatabaseRisks {
         statements: &Db::Statements,
     ) -> Result<Vec<String>, String> {
         let findings = self.find(pool, statements).await;
-        let findings = findings.map_err(|error| {
-            format!(
-                "the database cannot be inspected: {}",
-                startup_error::<Db>(&error)
-            )
-        })?;
+        let findings = findings.map_err(|error| not_inspected::<Db>(&error))?;
         for warning in findings.iter().filter(|it| it.severity != Severity::Risk) {
             tracing::warn!(database = Db::NAME, "{}", warning.text);
         }

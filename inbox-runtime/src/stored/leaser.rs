@@ -158,7 +158,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 cx.record_failure(&mut self.health, &error);
                 tracing::debug!(error = text.masked(), "{what} yet");
             }
-            ErrorClass::Outage | ErrorClass::Connection | ErrorClass::Stale => {
+            class if class.is_outage() => {
                 cx.record_failure(&mut self.health, &error);
                 log_limited!(warn, (), error = text.masked(), "{what}; trying again");
             }

@@ -41,6 +41,14 @@ pub enum ErrorClass {
     Other,
 }
 
+impl ErrorClass {
+    /// Returns `true` if one of the inbox's own statements must wait for the server, or for another connection.
+    #[must_use]
+    pub const fn is_outage(self) -> bool {
+        matches!(self, Self::Outage | Self::Connection | Self::Stale)
+    }
+}
+
 /// An error that states its own class, because its source chain would suggest another or none.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
