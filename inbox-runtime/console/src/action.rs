@@ -5,17 +5,20 @@ use std::time::{Duration, SystemTime};
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
-    Admin, AdminError, DeadLetterReason, Filter, Operator, OutboxSize, Progress, Reassignment,
-    RerunRequest, ResendReport, Role,
+    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, Operator, OutboxSize, Progress,
+    Reassignment, RerunRequest, ResendReport, Role,
 };
 
 use super::format::{self, plural};
 use super::outcome::{Outcome, total};
-use super::rows::{FORGETTING, RowAction, force_risks};
+use super::queries::check_consumer;
+use super::rows::{FORGETTING, RowAction, force_risks, message_of};
 use crate::format::list;
 
-const COPIES_IGNORED: &str = "Later copies are ignored, even if you fix the handler and have the message resent. To let \
-    them run, discard with `--forget`.";
+const COPIES_IGNORED: &str =
+    "Later copies are ignored, even if you fix the handler and have the message resent.";
+const KEYS_RELEASED: &str = "The ordering key that a dead letter blocks is released. The later messages of that key \
+    then run without it.";
 const EVENTS_LOST: &str =
     "A message whose id is taken may be a separate event, and not a retry. If so, it is lost.";
 const CLAIMS_EXPIRED: &str = "If a copy of one of these was processed longer ago than the retention period, it is \
@@ -91,6 +94,7 @@ impl Action {
         | Self::ForceReplayAll(filter)
         | Self::DiscardAll(filter)
         | Self::ForgetAll(filter)
+        | Self::RetryAllNow(filter)
         | Self::Rerun { filter, .. } = &mut self
         {
             *filter = filter.clone().as_of(time);
@@ -106,16 +110,21 @@ impl Action {
         let Some(mut confirmation) = self.describe(admin).await? else {
             return Ok(None);
         };
+        if let Some(filter) = self.filter().filter(|_| confirmation.count == 0) {
+            check_consumer(admin, filter, 0).await?;
+        }
         if let Some(consumers) = self.affected_consumers(admin).await? {
             confirmation.text += &format!(", affecting {consumers}");
         }
         Ok(Some(confirmation))
     }
 
-    /// Returns what can go wrong, as paragraphs for the confirmation prompt.
+    /// Returns what can go wrong, as paragraphs for the confirmation prompt. `to_forget` says how the operator would
+    /// forget dead letters instead of discarding them.
     pub(super) async fn warnings<Db: InboxDatabase>(
         &self,
         admin: &Admin<Db>,
+        to_forget: &str,
     ) -> Result<Vec<String>, AdminError> {
         use DeadLetterReason::{Blocked, Collision};
         let (letters, mut reasons) = (admin.dead_letters(), Vec::new());
@@ -155,7 +164,46 @@ impl Action {
             _ if keeps_record => &[COPIES_IGNORED],
             _ => &[],
         };
-        Ok(Vec::from_iter(warnings.iter().map(ToString::to_string)))
+        let released = self.releases_key(admin).await?.then_some(&KEYS_RELEASED);
+        let paragraphs = released
+            .into_iter()
+            .chain(warnings)
+            .map(|&text| match text {
+                COPIES_IGNORED => format!("{text} To let them run, {to_forget}."),
+                _ => text.to_owned(),
+            });
+        Ok(paragraphs.collect())
+    }
+
+    /// Returns `true` if the action deletes a dead letter that blocks an ordering key. For a bulk action, any such dead
+    /// letter of its consumer counts.
+    async fn releases_key<Db: InboxDatabase>(&self, admin: &Admin<Db>) -> Result<bool, AdminError> {
+        let mut filters = Vec::new();
+        match self {
+            Self::Rows(RowAction::Discard | RowAction::Forget, ids) => {
+                for &id in ids {
+                    let entry = admin.dead_letters().entry(id).await.ok();
+                    filters.extend(
+                        entry
+                            .filter(DeadLetterEntry::is_open)
+                            .as_ref()
+                            .and_then(message_of),
+                    );
+                }
+            }
+            Self::DiscardAll(all) | Self::ForgetAll(all) => {
+                let consumer = all.selected_consumer().into_iter();
+                filters.push(consumer.fold(Filter::new(), Filter::consumer).limit(1000));
+            }
+            _ => {}
+        }
+        for filter in filters {
+            let keys = admin.messages().blocked(&filter).await?.entries;
+            if keys.iter().any(|key| !key.is_retrying) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn describe<Db: InboxDatabase>(

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_runtime::Envelope;
 use inbox_runtime::admin::Status;
-use inbox_runtime::monitor::Alert;
+use inbox_runtime::monitor::{Alert, AlertKind};
 
 /// Longer payloads are truncated for display.
 const MAX_PAYLOAD_BYTES: usize = 256 << 10;
@@ -200,8 +200,7 @@ pub(super) fn bytes(bytes: u64) -> String {
 
 /// Says what is wrong and where, like `breaker open: billing`.
 pub(super) fn alert_title(alert: &Alert) -> String {
-    let (kind, subject) = (serde_json::json!(alert.kind), &alert.subject);
-    let kind = kind.as_str().unwrap_or_default().replace('_', " ");
+    let (kind, subject) = (alert_kind(alert.kind), &alert.subject);
     match [&subject.task, &subject.consumer, &subject.source]
         .into_iter()
         .flatten()
@@ -210,6 +209,12 @@ pub(super) fn alert_title(alert: &Alert) -> String {
         Some(name) => format!("{kind}: {}", line(name)),
         None => kind,
     }
+}
+
+/// Returns the name of a kind of alert in words, such as "source down".
+pub(super) fn alert_kind(kind: AlertKind) -> String {
+    let name = serde_json::json!(kind);
+    name.as_str().unwrap_or_default().replace('_', " ")
 }
 
 /// Escapes text, and begins it with a capital letter.

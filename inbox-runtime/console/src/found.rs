@@ -2,7 +2,7 @@
 
 use inbox_runtime::admin::{ConsumerRecord, MessageRecord, RecordKind, WaitingState};
 
-use super::table::Cell::{self, Empty, Id, Span, State, Time};
+use super::table::Cell::{self, Empty, Id, Span, Time};
 use super::table::Table;
 
 const NOT_FOUND: &str = "Not found. The message has not arrived or is still in flight, was dropped or forgotten, or \
@@ -53,13 +53,13 @@ pub(super) fn retention(consumers: &[ConsumerRecord]) -> Table {
 
 fn state(kind: RecordKind) -> Cell {
     match kind {
-        RecordKind::Processed => State("processed", true),
+        RecordKind::Processed => Cell::state("processed", true),
         RecordKind::Retained => Cell::text("retained"),
         RecordKind::Waiting(_) => Cell::text("waiting"),
         RecordKind::Running => Cell::text("running"),
         RecordKind::Attempted => Cell::text("attempted"),
-        RecordKind::DeadLettered => State("dead-lettered", false),
-        RecordKind::Blocking => State("blocking", false),
+        RecordKind::DeadLettered => Cell::state("dead-lettered", false),
+        RecordKind::Blocking => Cell::state("blocking", false),
         RecordKind::Replayed => Cell::text("replayed"),
         RecordKind::Discarded => Cell::text("discarded"),
         RecordKind::StepStarted => Cell::text("step started"),

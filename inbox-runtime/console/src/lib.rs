@@ -27,7 +27,7 @@
 //!     Some(User(name)) => Access::Change(name.clone()),
 //!     None => Access::Denied,
 //! });
-//! axum::Router::new().nest("/admin/inbox", dashboard.router())
+//! axum::Router::new().nest_service("/admin/inbox", dashboard.router::<()>())
 //! # }
 //! ```
 //!

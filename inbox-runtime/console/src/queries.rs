@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
     Admin, AdminError, ConsumerRecord, ConsumerState, ConsumerStatus, Filter, OutboxEntry,
-    OutboxState, Status, WaitingState,
+    OutboxState, ProcessState, Status, WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
 
@@ -61,6 +61,19 @@ pub(super) async fn record_of<Db: InboxDatabase>(
     record.ok_or(AdminError::ConsumerNotFound { name })
 }
 
+/// Returns an error if a filter has no `matches` because it names a consumer that has never started.
+pub(super) async fn check_consumer<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+    matches: usize,
+) -> Result<(), AdminError> {
+    match filter.selected_consumer().filter(|_| matches == 0) {
+        // Messages that no handler took have an empty name.
+        None | Some("") => Ok(()),
+        Some(name) => record_of(admin, name).await.map(drop),
+    }
+}
+
 /// Falls back on the record for a consumer that has not reported in the last hour.
 pub(super) fn status_of(record: &ConsumerRecord, status: &Status) -> ConsumerStatus {
     let mut consumer = status
@@ -74,19 +87,41 @@ pub(super) fn status_of(record: &ConsumerRecord, status: &Status) -> ConsumerSta
     consumer
 }
 
-/// Returns `true` if an alert is about a consumer or one of its sources.
-pub(super) fn concerns(alert: &Alert, name: &str, consumer: &ConsumerStatus) -> bool {
-    match (&alert.subject.consumer, &alert.subject.source) {
-        (Some(subject), _) => subject == name,
-        (None, source) => source
-            .as_ref()
-            .is_some_and(|it| consumer.sources.contains(it)),
-    }
+/// Returns the alerts about a consumer, its sources, and whatever else stops it, the most urgent first.
+pub(super) fn alerts_of<'s>(
+    status: &'s Status,
+    name: &str,
+    consumer: &ConsumerStatus,
+) -> Vec<&'s Alert> {
+    // Other services may share the tables, and their processes do not matter.
+    let is_in_own_process = |kind| {
+        status.processes.iter().any(|process| {
+            process.state == ProcessState::Running
+                && process.alerts.iter().any(|it| it.kind == kind)
+                && process.consumers.iter().any(|it| it == name)
+        })
+    };
+    let concerns = |alert: &&Alert| match (&alert.subject.consumer, &alert.subject.source) {
+        (Some(subject), _) => {
+            subject == name
+                || (alert.kind == AlertKind::Paused && consumer.stopped_by.contains(subject))
+        }
+        (None, Some(source)) => consumer.sources.contains(source),
+        (None, None) => stops_processing(alert.kind) && is_in_own_process(alert.kind),
+    };
+    status.alerts.iter().filter(concerns).collect()
+}
+
+/// Returns `true` for the kinds of alert that stop all or many of a consumer's messages.
+pub(super) fn stops_processing(kind: AlertKind) -> bool {
+    use AlertKind::{CrashLoop, MessagesMissed, Paused, RelayFailed};
+    // Kinds are ordered by urgency.
+    kind <= Paused && !matches!(kind, CrashLoop | RelayFailed | MessagesMissed)
 }
 
 /// Keeps only the alerts, sources and processes of one consumer.
 pub(super) fn narrowed(mut status: Status, name: &str, consumer: &ConsumerStatus) -> Status {
-    status.alerts.retain(|it| concerns(it, name, consumer));
+    status.alerts = Vec::from_iter(alerts_of(&status, name, consumer).into_iter().cloned());
     status
         .sources
         .retain(|source, _| consumer.sources.contains(source));

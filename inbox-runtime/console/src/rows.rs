@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use inbox_runtime::InboxDatabase;
-use inbox_runtime::admin::{Admin, AdminError, Filter, Operator, WaitingState};
+use inbox_runtime::admin::{
+    Admin, AdminError, DeadLetterEntry, Filter, Operator, OutboxState, WaitingState,
+};
 
 use super::format::{self, plural};
 use super::outcome::{EntryError, ErrorKind, Outcome, total};
@@ -49,7 +51,31 @@ impl RowAction {
         };
         let all = Vec::from_iter(ids.iter().map(i64::to_string)).join(", ");
         Ok(Some(match self {
-            Self::Replay | Self::Resume | Self::RetryOutbox => return Ok(None),
+            Self::Replay | Self::Resume => return Ok(None),
+            Self::RetryOutbox => {
+                let mut early = Vec::new();
+                for &id in ids {
+                    let from_here = Filter::new().after(id.saturating_sub(1)).limit(1);
+                    let page = admin
+                        .outbox()
+                        .list(OutboxState::Scheduled, &from_here)
+                        .await?;
+                    early.extend(
+                        page.entries
+                            .iter()
+                            .map(|it| i64::from(it.id))
+                            .find(|it| *it == id),
+                    );
+                }
+                if early.is_empty() {
+                    return Ok(None);
+                }
+                format!(
+                    "send outbox message{s} {all} now, including {} scheduled for later ({})",
+                    early.len(),
+                    format::ids(&early)
+                )
+            }
             Self::ForceReplay { .. } => format!("force a replay of dead letter{s} {all}"),
             Self::Discard => {
                 format!("permanently delete dead letter{s} {all} and {its} message{s}")
@@ -193,6 +219,20 @@ impl RowAction {
                 )),
                 _ => letters.force_replay(id).await.map(Outcome::from),
             },
+            Self::Discard | Self::Forget
+                if let Some(waiting) = queued_replay(admin, id).await? =>
+            {
+                let mut outcome = total(0, "deleted");
+                outcome.errors.push(EntryError {
+                    id,
+                    kind: ErrorKind::AlreadyQueued,
+                    text: format!(
+                        "Dead letter {id} was not deleted, because it was replayed and will run as waiting message \
+                         {waiting}. To stop it, dead-letter that message first."
+                    ),
+                });
+                Ok(outcome)
+            }
             Self::Discard => letters.discard(id).await.map(done("deleted")),
             Self::Forget => letters.forget(id).await.map(done("forgotten")),
             Self::RetryNow(filter) => {
@@ -219,6 +259,29 @@ impl RowAction {
             Self::DiscardOutbox => outbox.discard(id).await.map(done("discarded")),
         }
     }
+}
+
+/// Returns the filter for the message of a dead letter, if it has a consumer and an id.
+pub(super) fn message_of(entry: &DeadLetterEntry) -> Option<Filter> {
+    let filter = Filter::new()
+        .consumer(entry.consumer.as_ref()?)
+        .message_ids([entry.message_id.as_ref()?]);
+    Some(entry.tenant.iter().fold(filter, Filter::tenant))
+}
+
+/// Returns the waiting message that a replay of this dead letter has queued. Deleting the dead letter would not stop it.
+async fn queued_replay<Db: InboxDatabase>(
+    admin: &Admin<Db, Operator>,
+    id: i64,
+) -> Result<Option<i64>, AdminError> {
+    // The action reports a dead letter that is gone.
+    let entry = admin.dead_letters().entry(id).await.ok();
+    let replayed = entry.filter(|it| !it.is_open() && it.replayed_at.is_some());
+    let Some(filter) = replayed.as_ref().and_then(message_of) else {
+        return Ok(None);
+    };
+    let waiting = admin.messages().waiting(&filter).await?;
+    Ok(waiting.first().map(|it| it.id.into()))
 }
 
 /// Returns the risks of forcing these dead letters, each once.

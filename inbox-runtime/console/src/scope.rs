@@ -47,7 +47,7 @@ impl Action {
         Ok(name.map(|name| format!("consumer `{name}`")))
     }
 
-    const fn filter(&self) -> Option<&Filter> {
+    pub(super) const fn filter(&self) -> Option<&Filter> {
         match self {
             Self::ReplayAll(filter)
             | Self::ForceReplayAll(filter)

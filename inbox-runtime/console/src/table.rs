@@ -91,7 +91,7 @@ pub(super) enum Cell {
     /// Text that is never truncated, because it may end with a remedy.
     Whole(String),
     /// The name of a state, and whether the state is healthy.
-    State(&'static str, bool),
+    State(String, bool),
     Number(u64),
     /// A count that is capped at 100,000.
     Count(u64),
@@ -115,6 +115,10 @@ impl Cell {
         Self::text(format!("{value:?}"))
     }
 
+    pub(super) fn state(name: impl Into<String>, is_healthy: bool) -> Self {
+        Self::State(name.into(), is_healthy)
+    }
+
     pub(super) fn text(text: impl Into<String>) -> Self {
         Some(text.into())
             .filter(|text| !text.is_empty())
@@ -127,7 +131,7 @@ impl Cell {
             Self::Empty => "-".to_owned(),
             Self::Id(id) => id.to_string(),
             Self::Text(text) | Self::Whole(text) | Self::Figure(text) => format::line(text),
-            Self::State(word, _) => (*word).to_owned(),
+            Self::State(word, _) => word.clone(),
             Self::Count(count @ inbox_runtime::admin::OutboxSize::MAX_COUNT..) => {
                 format!("{}+", format::number(*count))
             }

@@ -12,8 +12,8 @@ use inbox_runtime::monitor::{Alert, AlertKind};
 use serde::Serialize;
 
 use super::format;
-use super::queries::{Unsent, concerns};
-use super::table::Cell::{self, Bytes, Count, Empty, Figure, Id, Number, Rate, Span, State, Time};
+use super::queries::{Unsent, alerts_of, stops_processing};
+use super::table::Cell::{self, Bytes, Count, Empty, Figure, Id, Number, Rate, Span, Time};
 use super::table::Table;
 
 /// The minimum age of a table's oldest row for a growth estimate.
@@ -31,7 +31,7 @@ pub(super) fn consumer_name(name: &str) -> &str {
 fn warning(status: &Status, word: &'static str) -> Cell {
     match status.alerts.is_empty() {
         true => Cell::text(word),
-        false => State(word, false),
+        false => Cell::state(word, false),
     }
 }
 
@@ -81,29 +81,27 @@ pub(super) fn consumers(status: &Status) -> Table {
 
 /// A running consumer shows its worst problem, because it may be processing nothing.
 pub(super) fn consumer_state(status: &Status, name: &str, consumer: &ConsumerStatus) -> Cell {
-    let has = |kind| {
-        let mut alerts = status.alerts.iter();
-        alerts.any(|it| it.kind == kind && concerns(it, name, consumer))
-    };
+    let alerts = alerts_of(status, name, consumer);
+    let has = |kind| alerts.iter().any(|it| it.kind == kind);
+    let cause = alerts.iter().find(|it| stops_processing(it.kind));
     match consumer.state {
         ConsumerState::Running | ConsumerState::Behind | ConsumerState::Overdue
-            if has(AlertKind::SourceDown) =>
+            if let Some(cause) = cause =>
         {
-            State("source down", false)
+            let words = match cause.kind {
+                AlertKind::Paused => "stopped by a pause".to_owned(),
+                kind => format::alert_kind(kind),
+            };
+            Cell::state(words, false)
         }
-        ConsumerState::Running | ConsumerState::Behind | ConsumerState::Overdue
-            if has(AlertKind::SchemaMismatch) =>
-        {
-            State("schema mismatch", false)
-        }
-        ConsumerState::Running if has(AlertKind::BlockedKeys) => State("blocked keys", false),
-        ConsumerState::Running if has(AlertKind::DeadLetters) => State("dead letters", false),
-        ConsumerState::Running => State("running", true),
-        ConsumerState::Failing => State("failing", false),
-        ConsumerState::Behind => State("behind", false),
-        ConsumerState::Overdue => State("overdue", false),
-        ConsumerState::Paused => State("paused", false),
-        ConsumerState::BreakerOpen => State("breaker open", false),
+        ConsumerState::Running if has(AlertKind::BlockedKeys) => Cell::state("blocked keys", false),
+        ConsumerState::Running if has(AlertKind::DeadLetters) => Cell::state("dead letters", false),
+        ConsumerState::Running => Cell::state("running", true),
+        ConsumerState::Failing => Cell::state("failing", false),
+        ConsumerState::Behind => Cell::state("behind", false),
+        ConsumerState::Overdue => Cell::state("overdue", false),
+        ConsumerState::Paused => Cell::state("paused", false),
+        ConsumerState::BreakerOpen => Cell::state("breaker open", false),
         ConsumerState::NotRunning => warning(status, "not running"),
         ConsumerState::NotReporting => warning(status, "not reporting"),
         other => Cell::debug(other),
@@ -183,9 +181,9 @@ pub(super) fn sources(status: &Status) -> Table {
             (connected, all) if connected < all && !has_source_down(&status.alerts) => {
                 Cell::text("connecting")
             }
-            (0, _) => State("down", false),
-            (connected, all) if connected < all => State("partly down", false),
-            _ => State("up", true),
+            (0, _) => Cell::state("down", false),
+            (connected, all) if connected < all => Cell::state("partly down", false),
+            _ => Cell::state("up", true),
         };
         [
             ("source", Cell::text(name)),
@@ -312,7 +310,7 @@ pub(super) fn processes(status: &Status) -> Table {
         let consumers = process.consumers.iter().map(String::as_str);
         let consumers = consumers.chain(process.has_relay.then_some("(relay)"));
         let state = match process.state {
-            ProcessState::Running if process.alerts.is_empty() => State("running", true),
+            ProcessState::Running if process.alerts.is_empty() => Cell::state("running", true),
             ProcessState::Running => warning(status, "unhealthy"),
             ProcessState::Stopped => Cell::text("stopped"),
             ProcessState::Silent => warning(status, "silent"),
@@ -388,8 +386,8 @@ pub(super) fn table_stats(tables: &[TableStats]) -> Table {
 pub(super) fn partitions(partitions: &[Partition]) -> Table {
     let rows = partitions.iter().map(|partition| {
         let state = match partition.is_attached {
-            true => State("attached", true),
-            false => State("detached", false),
+            true => Cell::state("attached", true),
+            false => Cell::state("detached", false),
         };
         [
             ("consumer", Cell::text(&partition.consumer)),
@@ -450,12 +448,14 @@ pub(super) fn causes(causes: &[DeadLetterCause]) -> Table {
 
 pub(super) fn dead_letter(entry: &DeadLetterEntry, is_processed: Option<bool>) -> Table {
     let state = match (entry.is_open(), is_processed) {
-        (true, _) if entry.rerun.is_some() => State("open (a rerun of a processed message)", false),
-        (true, _) if entry.replays > 0 => State("open (failed again after a replay)", false),
-        (true, _) => State("open", false),
+        (true, _) if entry.rerun.is_some() => {
+            Cell::state("open (a rerun of a processed message)", false)
+        }
+        (true, _) if entry.replays > 0 => Cell::state("open (failed again after a replay)", false),
+        (true, _) => Cell::state("open", false),
         (false, _) if entry.is_erased => Cell::text("replayed and erased"),
         (false, _) if entry.rerun.is_some() => Cell::text("replayed as a rerun"),
-        (false, Some(true)) => State("replayed and processed", true),
+        (false, Some(true)) => Cell::state("replayed and processed", true),
         (false, Some(false)) => Cell::text("replayed (not finished, or its claim has expired)"),
         (false, None) if entry.message_id.is_none() => {
             Cell::text("replayed (a failure creates a new dead letter)")
@@ -658,7 +658,7 @@ pub(super) fn blocked(keys: &[BlockedKey]) -> Table {
             ("head", Id(key.head.into())),
             (
                 "state",
-                State(if key.is_retrying { "retrying" } else { "dead" }, false),
+                Cell::state(if key.is_retrying { "retrying" } else { "dead" }, false),
             ),
             ("consumer", Cell::text(&key.consumer)),
             ("tenant", key.tenant.as_ref().into()),
@@ -691,7 +691,7 @@ pub(super) fn processed(entries: &[ProcessedEntry]) -> Table {
 pub(super) fn outbox(entries: &[Unsent]) -> Table {
     let rows = entries.iter().map(|Unsent { state, entry }| {
         let state = match *state {
-            "dead" => State(state, false),
+            "dead" => Cell::state(*state, false),
             _ => Cell::text(*state),
         };
         [

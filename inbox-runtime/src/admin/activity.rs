@@ -35,6 +35,8 @@ use crate::settings::Subscription;
 pub struct ConsumerStatus {
     /// The consumer's state in a word.
     pub state: ConsumerState,
+    /// The paused consumers that stop this one too, because they close a source that it shares with them.
+    pub stopped_by: Vec<String>,
     /// The number of processes that are running this consumer.
     pub processes: u64,
     /// The age of the oldest unfinished message. It is zero if there is none, and `None` if no running process reports
@@ -210,6 +212,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             let times = consumer.handler_times();
             let status = ConsumerStatus {
                 state,
+                stopped_by: Vec::new(),
                 processes: consumer.running.len() as u64,
                 oldest: None,
                 backlog: load.backlog(),

@@ -221,6 +221,13 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                 consumer.state = ConsumerState::Overdue;
             }
         }
+        for name in &paused {
+            for other in stopped_with(name, &running) {
+                if let Some(other) = activity.consumers.get_mut(other) {
+                    other.stopped_by.push(name.clone());
+                }
+            }
+        }
         let is_reported = |name: &String| {
             reports
                 .iter()
@@ -305,7 +312,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns the other consumers that [pausing](Self::pause) `consumer` stops, because they share a source with one
     /// of its inline handlers.
     ///
-    /// The result covers the processes that are running and have [reported](crate::InboxBuilder::report_interval).
+    /// The result comes from the [reports](crate::InboxBuilder::report_interval) of the consumer's running processes. If
+    /// none is running, it comes from the last one that did, while its report is kept.
     ///
     /// # Errors
     ///
@@ -324,7 +332,13 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// ```
     pub async fn stopped_by_pausing(&self, consumer: &str) -> Result<Vec<String>, AdminError> {
         let (now, reports) = (self.now().await?, self.reports(u32::MAX).await?);
-        let others = stopped_with(consumer, &running_reports(&reports, now));
+        let has_it = |report: &&ProcessReport| report.consumers.contains_key(consumer);
+        let mut own = running_reports(&reports, now);
+        own.retain(has_it);
+        if own.is_empty() {
+            own.extend(reports.iter().map(|it| &it.report).find(has_it));
+        }
+        let others = stopped_with(consumer, &own);
         Ok(others.into_iter().map(str::to_owned).collect())
     }
 

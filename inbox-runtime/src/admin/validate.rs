@@ -4,7 +4,7 @@ use super::{AdminError, Filter};
 
 pub(super) const MAX_NAME_BYTES: usize = 255;
 
-/// Rejects a filter with a condition that is not in any of the `supported` lists.
+/// Rejects a filter with a condition that is not in any of the `supported` lists, or with an impossible period.
 pub(super) fn check_filter(
     filter: &Filter,
     operation: &'static str,
@@ -15,6 +15,11 @@ pub(super) fn check_filter(
         Some(condition) => Err(AdminError::UnsupportedFilter {
             condition,
             operation,
+        }),
+        None if filter.is_period_inverted() => Err(AdminError::InvalidText {
+            what: "filter",
+            text: filter.to_string(),
+            problem: "`since` is later than `until`; swap them".to_owned(),
         }),
         None => Ok(()),
     }

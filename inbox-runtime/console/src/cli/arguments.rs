@@ -433,7 +433,7 @@ pub(super) struct Limit {
 #[derive(Debug, Args)]
 pub(super) struct Selection {
     /// The message id. Without --tenant, it matches in every tenant
-    #[arg(required_unless_present = "tenant")]
+    #[arg(required_unless_present = "tenant", allow_hyphen_values = true)]
     message_id: Option<String>,
     /// Select only the messages of this tenant
     #[arg(long)]
@@ -462,7 +462,7 @@ pub(super) struct MessageFilter {
     #[arg(long)]
     tenant: Option<String>,
     /// Filter by message id (can be repeated)
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     message_id: Vec<String>,
     /// Select messages received at or after this time, such as 1h (ago) or 2026-12-24T02:00Z
     #[arg(long, value_name = "TIME")]
@@ -499,7 +499,7 @@ pub(super) struct DeadLetterFilter {
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
     /// Filter by message id (can be repeated)
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     message_id: Vec<String>,
 }
 
@@ -508,7 +508,7 @@ pub(super) struct KeyFilter {
     #[command(flatten)]
     messages: MessageFilter,
     /// Filter by ordering key
-    #[arg(long)]
+    #[arg(long, allow_hyphen_values = true)]
     key: Option<String>,
 }
 

@@ -5,6 +5,7 @@ mod output;
 mod run;
 mod start;
 mod status;
+mod url;
 mod watch;
 
 pub use start::start;

@@ -21,10 +21,11 @@ use super::arguments::{
 };
 use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
+use super::url::check_parameters;
 use super::watch::watch;
 use crate::action::Action;
 use crate::dashboard::{Access, Dashboard, random_token};
-use crate::queries::unsent;
+use crate::queries::{check_consumer, unsent};
 use crate::rows::RowAction;
 use crate::table::Cell;
 use crate::{format, found, tables};
@@ -92,6 +93,7 @@ async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxEr
     let cannot_connect = |error: sqlx::Error| format!("cannot connect to the database: {error}");
     let mut target: <Db::Connection as Connection>::Options =
         url.parse().map_err(cannot_connect)?;
+    check_parameters(url)?;
     // PgBouncer rejects this startup parameter by default, and the CLI reads no floats.
     if let Some(postgres) = <dyn Any>::downcast_mut::<PgConnectOptions>(&mut target) {
         *postgres = postgres.clone().extra_float_digits(None);
@@ -175,10 +177,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 if replayed {
                     filter = filter.state(DeadLetterState::Replayed);
                 }
-                let page = admin
-                    .dead_letters()
-                    .list(&filter.limit(limit.limit))
-                    .await?;
+                let filter = filter.limit(limit.limit);
+                let page = admin.dead_letters().list(&filter).await?;
+                check_consumer(admin, &filter, page.entries.len()).await?;
                 output.list(
                     "dead_letters",
                     &page.entries,
@@ -199,6 +200,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::DeadLetters(DeadLetters::Causes { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let causes = admin.dead_letters().causes(&filter).await?;
+                check_consumer(admin, &filter, causes.len()).await?;
                 output.list("causes", &causes, &tables::causes(&causes));
                 if !causes.is_empty() {
                     output.print(
@@ -218,6 +220,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Waiting(Waiting::List { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let waiting = admin.messages().waiting(&filter).await?;
+                check_consumer(admin, &filter, waiting.len()).await?;
                 output.list("waiting", &waiting, &tables::waiting(&waiting));
                 if !waiting.is_empty() {
                     output.print("Pass an ID to `inbox waiting show`, `retry` or `dead-letter`.");
@@ -227,6 +230,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Blocked(Blocked::List { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let blocked = admin.messages().blocked(&filter).await?.entries;
+                check_consumer(admin, &filter, blocked.len()).await?;
                 output.list("blocked", &blocked, &tables::blocked(&blocked));
                 if blocked.iter().any(|key| !key.is_retrying) {
                     output.print("For a dead head, run `inbox blocked resume HEAD` or `inbox blocked skip HEAD`.");
@@ -239,6 +243,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::Processed(Processed::List { filter, limit }) => {
                 let filter = filter.build(now).limit(limit.limit);
                 let processed = admin.messages().processed(&filter).await?;
+                check_consumer(admin, &filter, processed.len()).await?;
                 output.list("processed", &processed, &tables::processed(&processed));
                 return Ok(true);
             }
@@ -524,7 +529,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 && !confirm(
                     &installation,
                     &confirmation.text,
-                    &action.warnings(admin).await?,
+                    &action.warnings(admin, "discard with `--forget`").await?,
                 )
             {
                 return Ok(false);

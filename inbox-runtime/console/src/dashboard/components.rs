@@ -18,8 +18,13 @@ pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
     }
 }
 
-/// Renders the parts of a text that are in backticks as code.
+/// Renders the parts of a text that are in backticks as code. Do not use it for a handler's error, which must stay as
+/// it was written.
 pub(super) fn with_code(text: &str) -> Markup {
+    // A backtick without a partner belongs to a quoted value.
+    if text.matches('`').count() % 2 == 1 {
+        return html! { (text) };
+    }
     html! {
         @for (position, part) in text.split('`').enumerate() {
             @if position % 2 == 1 { code { (part) } } @else { (part) }
@@ -27,18 +32,15 @@ pub(super) fn with_code(text: &str) -> Markup {
     }
 }
 
-/// Renders a table. `link` names a column of ids and the view that shows one. `last` renders each row's final cell.
-pub(super) fn table(
-    table: &Table,
-    link: Option<(&str, &str)>,
-    last: impl Fn(usize) -> Markup,
-) -> Markup {
-    table_in_form(table, None, link, last)
+/// Renders a table. `last` renders each row's final cell.
+pub(super) fn table(table: &Table, last: impl Fn(usize) -> Markup) -> Markup {
+    table_in_form(table, None, None, last)
 }
 
 /// Renders a table whose rows an operator can select. Its first column must have their ids.
 ///
-/// `form` is unique on the page, and `actions` has the label and the action of each button.
+/// `form` is unique on the page, and `actions` has the label and the action of each button. `link` names a column of
+/// ids and the view that shows one.
 pub(super) fn selectable(
     request: &PageRequest<'_>,
     form: &str,
@@ -47,16 +49,24 @@ pub(super) fn selectable(
     link: Option<(&str, &str)>,
     last: impl Fn(usize) -> Markup,
 ) -> Markup {
+    // An action on a row's page leads back to this list, with its filter.
+    let link = link.map(
+        |(column, view)| match request.params.get("view") == Some(view) {
+            true => (column, request.params.without("done").link()),
+            false => (column, Params::view(view).link()),
+        },
+    );
+    let link = link.as_ref().map(|(column, list)| (*column, list.as_str()));
     let Some(token) = request.token else {
-        return self::table(table, link, last);
+        return table_in_form(table, None, link, last);
     };
     html! {
         div.selectable {
             (table_in_form(table, Some(form), link, last))
             form.selection.heading id=(form) method="post" autocomplete="off" {
                 input type="hidden" name="token" value=(token);
-                // Enter in a checkbox would otherwise run the first action.
-                button disabled hidden {}
+                // Enter in a checkbox presses the first enabled button. Outside a dialog, this one does nothing.
+                button formmethod="dialog" hidden {}
                 strong { "selected" }
                 @for (label, action) in actions { button name="action" value=(action) { (label) } }
                 span.note { "Updates are paused." }
@@ -80,7 +90,7 @@ fn table_in_form(
             "failure" | "queue" | "value" | "action" | "result" | "handler"
         )
     };
-    let has_code = |column: &str| matches!(column, "queue" | "failure" | "detail" | "result");
+    let has_code = |column: &str| matches!(column, "queue" | "detail" | "result");
     let lasts = Vec::from_iter((0..table.rows.len()).map(last));
     let has_last = lasts.iter().any(|last| !last.0.is_empty());
     html! {
@@ -105,8 +115,8 @@ fn table_in_form(
                                 @let value = &row[number];
                                 td.number[table.is_numeric(number)].long[is_long(column)] data-label=(column) {
                                     @match (value, link) {
-                                        (Cell::Id(id), Some((linked, view))) if linked == *column => {
-                                            a href={ "?view=" (view) "&id=" (id) } { "#" (id) }
+                                        (Cell::Id(id), Some((linked, list))) if linked == *column => {
+                                            a href={ (list) "&id=" (id) } { "#" (id) }
                                         }
                                         (Cell::Text(name), _) if *column == "consumer" && name != consumer_name("") => {
                                             a href=(Params::view("consumer").with("name", name).link()) { (value.truncated()) }
@@ -141,7 +151,7 @@ pub(super) fn record(table: &Table) -> Markup {
 pub(super) fn section(table: &Table) -> Markup {
     html! {
         h2 { (table.title) }
-        (self::table(table, None, |_| html! {}))
+        (self::table(table, |_| html! {}))
     }
 }
 

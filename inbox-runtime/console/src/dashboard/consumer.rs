@@ -5,7 +5,7 @@ use inbox_runtime::admin::{Admin, ConsumerStatus, Filter, Period, Status};
 use maud::{Markup, html};
 
 use super::alerts::alerts;
-use super::components::{button_for, cell, record, section_if_any, table, with_code};
+use super::components::{button_for, cell, record, section_if_any, table};
 use super::plot::charts;
 use super::request::{PageError, PageRequest, Params};
 use crate::format::{line, lines, number, plural};
@@ -34,7 +34,7 @@ pub(super) async fn consumers<Db: InboxDatabase>(
     };
     let content = html! {
         div.heading { h1 { (list.title) } }
-        (table(&list, None, |_| html! {}))
+        (table(&list, |_| html! {}))
     };
     Ok((list.title.to_owned(), content))
 }
@@ -76,7 +76,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
             (links)
             @if let Some(error) = &consumer.last_error {
                 h2 { "Last error " span.note { (whole(&Cell::Time(error.at))) } }
-                pre.failure { (with_code(&lines(&error.text))) }
+                pre.failure { (lines(&error.text)) }
             }
             (section_if_any(&tables::handlers(&consumer)))
             (history)

@@ -37,7 +37,7 @@ pub(super) async fn find<Db: InboxDatabase>(
             button { "Search" }
         }
         @if let Some(records) = &records {
-            (table(&found::records(title, records), None, |row| link(&records[row])))
+            (table(&found::records(title, records), |row| link(&records[row])))
             @if let Some(warning) = found::truncation(records, ROWS) { p.note { (warning) } }
             @if records.is_empty() { (section(&found::retention(&consumers))) }
         }
@@ -49,7 +49,7 @@ pub(super) async fn find<Db: InboxDatabase>(
 pub(super) fn unfinished(error: &AdminError, records: &[MessageRecord]) -> Markup {
     html! {
         div.banner.bad role="alert" { h1 { "Nothing was erased" } p { (error) } }
-        (table(&found::records("Unfinished", records), None, |row| link(&records[row])))
+        (table(&found::records("Unfinished", records), |row| link(&records[row])))
     }
 }
 

@@ -30,11 +30,22 @@ pub(super) fn is_in_use(view: &str, status: &Status) -> bool {
     }
 }
 
-/// Renders a whole page. If `is_live` is set, a script refreshes its content.
+/// How a page stays current.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Refresh {
+    /// A script refreshes its content.
+    Live,
+    /// It asks for a reload once it is old.
+    Manual,
+    /// It is the response to a form, which a reload would send again.
+    Never,
+}
+
+/// Renders a whole page.
 pub(super) fn frame(
     request: &PageRequest<'_>,
     title: &str,
-    is_live: bool,
+    refresh: Refresh,
     content: &Markup,
 ) -> Markup {
     let current = match request.params.get("view") {
@@ -52,9 +63,10 @@ pub(super) fn frame(
                 // A narrow tab shows only the start.
                 title { (installation) " · " (title) " · inbox" }
                 link rel="stylesheet" href="?view=style";
-                script src="?view=script" defer {}
+                // The script must be there for the second click of a double click.
+                script src="?view=script" defer blocking="render" {}
             }
-            body {
+            body data-inbox {
                 a.skip href="#content" { "Skip to content" }
                 header {
                     strong { "inbox" }
@@ -71,10 +83,10 @@ pub(super) fn frame(
                         }
                     }
                 }
-                p #stale .banner .bad role="alert" hidden {
-                    "This page is out of date, because the server or its database is not responding."
+                @if refresh != Refresh::Never {
+                    p #stale .banner .bad role="alert" hidden { span {} " " a href="" { "Reload" } }
                 }
-                main #content data-live[is_live] { (content) }
+                main #content data-live[refresh == Refresh::Live] { (content) }
             }
         }
     }

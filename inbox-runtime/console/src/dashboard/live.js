@@ -1,10 +1,21 @@
-// Refreshes the content every few seconds. The page also works without this script, but must then be reloaded.
-const main = document.querySelector("main[data-live]");
+// Refreshes the content every few seconds, and marks it when it is old. The page also works without this script, but
+// must then be reloaded.
+const main = document.querySelector("main");
 const header = document.querySelector("header");
+const notice = document.getElementById("stale");
+const isLive = () => main.hasAttribute("data-live");
 let isEdited = false;
+let readAt = new Date();
+// Why the last refresh failed, or `null`.
+let failure = null;
+
+// The second click of a double click would repeat the action, or hit whichever button the next page has in its place.
+addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
+});
 
 // The box in a table's heading selects all of its rows, and shows whether they are.
-main?.addEventListener("input", ({ target }) => {
+main.addEventListener("input", ({ target }) => {
   const list = target.closest(".selectable");
   if (!list) {
     isEdited = true;
@@ -22,24 +33,53 @@ const isPointing = () => matchMedia("(hover)").matches && main.querySelector("td
 const isInUse = () => isEdited || !getSelection().isCollapsed || isPointing() || main.querySelector(":focus-visible, .select :checked");
 
 function update(element, next) {
-  if (next.innerHTML !== element.innerHTML) element.replaceChildren(...next.childNodes);
+  if (next.innerHTML === element.innerHTML) return;
+  const boxes = () => [...element.querySelectorAll(".scroll, pre")];
+  const positions = boxes().map((box) => [box.scrollLeft, box.scrollTop]);
+  element.replaceChildren(...next.childNodes);
+  boxes().forEach((box, index) => box.scrollTo(...(positions[index] ?? [0, 0])));
+}
+
+function markIfOld() {
+  const isOld = failure !== null || new Date() - readAt > (isLive() ? 10000 : 60000);
+  const delay = isInUse() ? "It waits while you use it." : "The server has not responded yet.";
+  const text = `Not updated since ${readAt.toLocaleTimeString()}. ${failure ?? (isLive() ? delay : "")}`;
+  const reason = notice.firstElementChild;
+  // A screen reader announces each change.
+  if (isOld && reason.textContent !== text) reason.textContent = text;
+  notice.hidden = !isOld;
+  document.body.classList.toggle("stale", isOld);
+}
+
+// Returns why the content could not be read, or `null`.
+async function read() {
+  // The dashboard redirects only after an action, so a redirect leads to a proxy's login.
+  const response = await fetch(location.href, { redirect: "manual", signal: AbortSignal.timeout(20000) });
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  const next = page.querySelector("body[data-inbox] > main");
+  if (!next) {
+    const isLogin = response.ok || response.type === "opaqueredirect" || [401, 403].includes(response.status);
+    return isLogin ? "Reload it to log in again." : `The server responded with status ${response.status}.`;
+  }
+  const error = next.querySelector("#error");
+  if (error && !main.querySelector("#error")) return `The server says: ${error.textContent}.`;
+  document.title = page.title;
+  if (!header.querySelector(":focus-visible")) update(header, page.querySelector("header"));
+  if (isInUse() && next.innerHTML !== main.innerHTML) return null;
+  main.toggleAttribute("data-live", next.hasAttribute("data-live"));
+  update(main, next);
+  readAt = new Date();
+  return null;
 }
 
 async function refresh() {
-  try {
-    if (!document.hidden) {
-      const response = await fetch(location.href, { signal: AbortSignal.timeout(20000) });
-      const page = new DOMParser().parseFromString(await response.text(), "text/html");
-      const next = page.querySelector("main[data-live]");
-      if (!next) throw new Error(response.statusText);
-      document.title = page.title;
-      if (!header.querySelector(":focus-visible")) update(header, page.querySelector("header"));
-      if (!isInUse()) update(main, next);
-      document.getElementById("stale").hidden = true;
-    }
-  } catch {
-    document.getElementById("stale").hidden = false;
-  }
-  setTimeout(refresh, 3000);
+  if (!document.hidden) failure = await read().catch(() => "The server is not responding.");
+  markIfOld();
+  if (isLive()) setTimeout(refresh, 3000);
 }
-if (main) setTimeout(refresh, 1500);
+
+if (notice) {
+  setInterval(markIfOld, 1000);
+  document.addEventListener("visibilitychange", markIfOld);
+  if (isLive()) setTimeout(refresh, 1500);
+}

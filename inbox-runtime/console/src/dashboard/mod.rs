@@ -3,6 +3,7 @@
 mod alerts;
 mod components;
 mod consumer;
+mod error;
 mod find;
 mod frame;
 mod overview;

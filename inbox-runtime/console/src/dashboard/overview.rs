@@ -45,7 +45,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
         (tiles(status))
         p.note { (counts_age(status)) }
         h2 { (consumers.title) }
-        (table(&consumers, None, |row| sparkline(&charts[row].minutes)))
+        (table(&consumers, |row| sparkline(&charts[row].minutes)))
         @if !charts.is_empty() { (legend()) }
         (section_if_any(&tables::sources(status)))
         (section_if_any(&tables::ignored(status)))

@@ -150,9 +150,9 @@ impl From<AdminError> for PageError {
             AdminError::DeadLetterNotFound { .. }
             | AdminError::NotWaiting { .. }
             | AdminError::ConsumerNotFound { .. } => StatusCode::NOT_FOUND,
-            AdminError::UnsupportedFilter { .. } | AdminError::NoConsumer => {
-                StatusCode::BAD_REQUEST
-            }
+            AdminError::UnsupportedFilter { .. }
+            | AdminError::InvalidText { .. }
+            | AdminError::NoConsumer => StatusCode::BAD_REQUEST,
             AdminError::Database(_) | AdminError::CommitInDoubt { .. } => {
                 StatusCode::SERVICE_UNAVAILABLE
             }

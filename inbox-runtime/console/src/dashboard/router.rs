@@ -14,17 +14,14 @@ use axum::response::{Html, IntoResponse as _, Response};
 use axum::routing::get;
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::Admin;
-use maud::html;
 use tokio::net::TcpListener;
 
-use super::components::with_code;
-use super::frame::frame;
+use super::error::error_page;
 use super::request::{PageError, PageRequest, Params};
 use super::security::{Token, is_loopback_host};
 use super::status::SharedStatus;
 use super::submit::change;
 use super::views::show;
-use crate::format::line;
 
 const STYLE: &str = concat!(include_str!("style.css"), include_str!("consumer.css"));
 const SCRIPT: &str = concat!(include_str!("live.js"), include_str!("plot.js"));
@@ -78,7 +75,7 @@ pub enum Access {
 ///     Some(_) => Access::Read,
 ///     None => Access::Denied,
 /// });
-/// Ok(axum::Router::new().nest("/admin/inbox", dashboard.router()))
+/// Ok(axum::Router::new().nest_service("/admin/inbox", dashboard.router::<()>()))
 /// # }
 /// ```
 pub struct Dashboard<Db: InboxDatabase> {
@@ -121,6 +118,8 @@ impl<Db: InboxDatabase> Dashboard<Db> {
     }
 
     /// Returns a router that serves the dashboard at `/`. It can be nested under any path.
+    ///
+    /// Use axum's `nest_service`. With `nest`, the path is not found if it ends with a slash.
     pub fn router<State: Clone + Send + Sync + 'static>(self) -> Router<State> {
         self.routes(&["/"]).with_state(())
     }
@@ -220,17 +219,8 @@ impl<Db: InboxDatabase> Dashboard<Db> {
                 .await
                 .map(|page| Html(page.0).into_response()),
         };
-        token.protect(response.unwrap_or_else(|PageError(status, message)| {
-            let content = html! {
-                div.banner.bad role="alert" { h1 { "Request failed" } p { (with_code(&line(&message))) } }
-                p { a href=(page_request.params.without("done").link()) { "Go back" } }
-            };
-            (
-                status,
-                Html(frame(&page_request, "Request failed", false, &content).0),
-            )
-                .into_response()
-        }))
+        let is_action = request.method == Method::POST;
+        token.protect(response.unwrap_or_else(|error| error_page(&page_request, is_action, error)))
     }
 
     async fn submit(

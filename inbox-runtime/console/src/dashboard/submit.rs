@@ -10,7 +10,7 @@ use maud::html;
 
 use super::components::with_code;
 use super::find::unfinished;
-use super::frame::frame;
+use super::frame::{Refresh, frame};
 use super::request::{PageError, PageRequest, Params, microseconds};
 use crate::action::Action;
 use crate::format::line;
@@ -43,19 +43,25 @@ pub(super) async fn change<Db: InboxDatabase>(
         let page = frame(
             request,
             "Nothing was erased",
-            false,
+            Refresh::Never,
             &unfinished(error, records),
         );
         return Ok((StatusCode::CONFLICT, Html(page.0)).into_response());
     }
     if let Some(confirmation) = confirmation? {
-        let (installation, warnings) = (admin.installation().await?, action.warnings(admin).await?);
+        if confirmation.count == 0 {
+            let text = format!("This would {}", confirmation.text);
+            return Ok(result(request, "Nothing to do", &[text], &back).into_response());
+        }
+        let to_forget = "use \"Forget\" on the page of each dead letter instead";
+        let warnings = action.warnings(admin, to_forget).await?;
+        let installation = admin.installation().await?;
         let question = html! {
             div.banner.confirmation {
                 h1 { "Are you sure?" }
                 p { "Installation: " strong { (line(&installation)) } }
                 p {
-                    "This will " strong { (line(&confirmation.text)) } ". "
+                    "This will " strong { (with_code(&line(&confirmation.text))) } ". "
                     "The audit log will show " (line(&by)) " as the operator."
                 }
                 @for warning in &warnings { p { (with_code(warning)) } }
@@ -72,7 +78,9 @@ pub(super) async fn change<Db: InboxDatabase>(
                 }
             }
         };
-        return Ok(Html(frame(request, "Are you sure?", false, &question).0).into_response());
+        return Ok(
+            Html(frame(request, "Are you sure?", Refresh::Never, &question).0).into_response(),
+        );
     }
     if matches!(
         action,
@@ -89,11 +97,33 @@ pub(super) async fn change<Db: InboxDatabase>(
     if let Ok(Ok(outcome)) = tokio::time::timeout(MAX_WAIT, running).await {
         let outcome = outcome?;
         if !outcome.errors.is_empty() {
-            let text = format!("{}: {}", outcome.text, outcome.error_summary().join(". "));
-            return Err(PageError(StatusCode::CONFLICT, text));
+            let title = match outcome.changed {
+                0 => "Nothing was changed",
+                _ => "Partly done",
+            };
+            let paragraphs = [vec![outcome.text.clone()], outcome.error_summary()].concat();
+            let page = result(request, title, &paragraphs, &back);
+            return Ok((StatusCode::CONFLICT, page).into_response());
         }
     }
     Ok(Redirect::to(&back.with("done", microseconds(now)).link()).into_response())
+}
+
+/// Renders the result of an action that did less than the operator asked for.
+fn result(
+    request: &PageRequest<'_>,
+    title: &str,
+    paragraphs: &[String],
+    back: &Params,
+) -> Html<String> {
+    let content = html! {
+        div.banner role="alert" {
+            h1 { (title) }
+            @for text in paragraphs { p { (with_code(&line(text))) } }
+        }
+        p { a href=(back.link()) { "Go back" } }
+    };
+    Html(frame(request, title, Refresh::Never, &content).0)
 }
 
 fn action(form: &Params) -> Result<Action, PageError> {

@@ -11,11 +11,11 @@ use super::alerts::resolved_here;
 use super::components::{button, record, section_if_any, selectable, table, with_code};
 use super::consumer::{consumer, consumers};
 use super::find::find;
-use super::frame::frame;
+use super::frame::{Refresh, frame};
 use super::overview::{overview, system};
 use super::request::{PageError, PageRequest, Params};
 use crate::format::{self, line, lines};
-use crate::queries::{Unsent, unsent};
+use crate::queries::{Unsent, check_consumer, unsent};
 use crate::table::Cell;
 use crate::tables;
 
@@ -100,12 +100,12 @@ pub(super) async fn show<Db: InboxDatabase>(
         (content)
     };
     // Grouping and finding scan tables, and the page of a waiting message disappears when the message runs.
-    let is_live = match request.params.get("view") {
-        Some("causes" | "find") => false,
-        Some("waiting") => request.params.get("id").is_none(),
-        _ => true,
+    let refresh = match request.params.get("view") {
+        Some("causes" | "find") => Refresh::Manual,
+        Some("waiting") if request.params.get("id").is_some() => Refresh::Manual,
+        _ => Refresh::Live,
     };
-    Ok(frame(request, &title, is_live, &content))
+    Ok(frame(request, &title, refresh, &content))
 }
 
 async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
@@ -116,7 +116,8 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
     let letters = admin.dead_letters();
     let count = letters.count(&filter.clone().limit(MAX_COUNT)).await?;
     let cause = letters.cause_text(&filter).await?;
-    let page = letters.list(&paged(filter, request)?).await?;
+    let page = letters.list(&paged(filter.clone(), request)?).await?;
+    check_consumer(admin, &filter, page.entries.len()).await?;
     let list = tables::dead_letters(&page.entries);
     let has_tenants = list.columns.contains(&"tenant");
     let here = request.params.without("done");
@@ -138,7 +139,7 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
                 (button(request, "Discard all…", "discard-all", None))
             }
         }
-        @if let Some(cause) = &cause { p { "Cause: " strong { (with_code(&line(cause))) } } }
+        @if let Some(cause) = &cause { p { "Cause: " strong { (line(cause)) } } }
         (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
         (selectable(request, "letters", actions, &list, Some(("id", "dead-letters")), |_| html! {}))
         p.pages {
@@ -152,6 +153,7 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
 async fn causes<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
     let (letters, filter) = (admin.dead_letters(), request.params.filter()?.limit(ROWS));
     let (causes, newest) = (letters.causes(&filter).await?, letters.list(&filter).await?);
+    check_consumer(admin, &filter, causes.len()).await?;
     let has_tenants = newest.entries.iter().any(|entry| entry.tenant.is_some());
     let (groups, list) = (
         tables::causes(&causes).without("cause"),
@@ -160,7 +162,7 @@ async fn causes<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
     let content = html! {
         div.heading { h1 { (groups.title) } }
         (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
-        (table(&groups, None, |row| html! { a href=(list.with("cause", &causes[row].id).link()) { "Open" } }))
+        (table(&groups, |row| html! { a href=(list.with("cause", &causes[row].id).link()) { "Open" } }))
         @if causes.len() == ROWS as usize { p.note { "Showing the " (ROWS) " largest groups." } }
     };
     Ok(("Causes".to_owned(), content))
@@ -249,7 +251,7 @@ async fn dead_letter<Db: InboxDatabase>(
             @if check.cases.is_empty() { (buttons) }
         }
         h2 { "Failure" }
-        pre.failure { (with_code(&lines(&entry.failure))) }
+        pre.failure { (lines(&entry.failure)) }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&envelope)) }
         @if !advice.is_empty() { h2 { "What to do" } }
@@ -278,9 +280,10 @@ fn replay_case(case: &ReplayCase) -> Markup {
 
 async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
     let (messages, filter) = (admin.messages(), request.params.filter()?);
-    let waiting = messages.waiting(&filter.limit(ROWS)).await?;
+    let waiting = messages.waiting(&filter.clone().limit(ROWS)).await?;
     let of_keys = request.params.without("state").filter()?;
     let blocked = messages.blocked(&paged(of_keys, request)?).await?;
+    check_consumer(admin, &filter, waiting.len() + blocked.entries.len()).await?;
     let (entries, heads) = (tables::waiting(&waiting), tables::blocked(&blocked.entries));
     let has_tenants = entries.columns.contains(&"tenant") || heads.columns.contains(&"tenant");
     let content = html! {
@@ -327,7 +330,7 @@ async fn waiting_message<Db: InboxDatabase>(
         p.note { (with_code(tables::why_waiting(entry))) }
         @if let Some(failure) = &entry.failure {
             h2 { "Last failure" }
-            pre.failure { (with_code(&lines(failure))) }
+            pre.failure { (lines(failure)) }
         }
         h2 { "Payload" }
         pre tabindex="0" { (format::payload(&message.envelope)) }

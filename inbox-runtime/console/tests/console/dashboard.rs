@@ -33,7 +33,7 @@ pub(crate) async fn serve(pool: &PgPool) -> String {
     tokio::spawn(
         axum::serve(
             listener,
-            axum::Router::new().nest("/admin/inbox", page.router()),
+            axum::Router::new().nest_service("/admin/inbox", page.router::<()>()),
         )
         .into_future(),
     );
@@ -400,8 +400,8 @@ mod slow {
             .await;
         browser.enter("destination", "refunds").await;
         browser.sees("resend 0 messages (destination").await;
-        browser.click("Confirm", "").await;
-        browser.sees("0 queued").await;
+        browser.sees("Nothing to do").await;
+        browser.click("Go back", "").await;
         browser.enter("destination", "receipts").await;
         browser.sees("resend 1 message (destination").await;
         browser.click("Confirm", "").await;

@@ -14,10 +14,12 @@ mod incident;
 mod partitions;
 mod pooler;
 mod repair;
+mod results;
 mod scripts;
 mod tenants;
 
 mod slow {
     mod headlines;
+    mod live;
     mod tls;
 }

@@ -251,13 +251,13 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
 
     /// Counts the messages that [`retry_now`](Self::retry_now) would make due.
     ///
-    /// The filter supports the same conditions as [`waiting`](Self::waiting), except `limit`.
+    /// The filter supports `as_of` and the conditions of [`waiting`](Self::waiting), except `limit`.
     ///
     /// # Errors
     ///
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn count_delayed(&self, filter: &Filter) -> Result<u64, AdminError> {
-        check_filter(filter, "counting delayed messages", &[WAITING])?;
+        check_filter(filter, "counting delayed messages", &[WAITING, &["as_of"]])?;
         let filter = &self.admin.resolve_ids(filter).await?;
         self.admin
             .read_messages(|rows, _| Box::pin(rows.count_delayed(filter)))
@@ -266,8 +266,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
 
     /// Makes waiting messages due immediately, and returns how many were changed.
     ///
-    /// The filter supports the same conditions as [`waiting`](Self::waiting), except `limit`. `progress` is called
-    /// after each batch.
+    /// The filter supports `as_of` and the conditions of [`waiting`](Self::waiting), except `limit`. `progress` is
+    /// called after each batch.
     ///
     /// A message that is scheduled with `not_before` keeps waiting, unless you select it by `id`. A message never
     /// overtakes an earlier one with the same ordering key, so run or [dead-letter](Self::dead_letter) that one first.
@@ -289,7 +289,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     where
         R: CanChange,
     {
-        check_filter(filter, "retrying waiting messages", &[WAITING])?;
+        check_filter(filter, "retrying waiting messages", &[WAITING, &["as_of"]])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let work = async {

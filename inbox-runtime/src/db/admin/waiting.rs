@@ -9,6 +9,7 @@ use super::scan::RECEIVED;
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id, only_if};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
+use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{ClaimKey, KEY_COLUMNS};
 use crate::db::tables::filter::Filter;
 use crate::db::tables::steps::StepRows;
@@ -132,6 +133,14 @@ fn query<'f, Db: Dialect>(
     let mut conditions = filter.period::<Db>(RECEIVED);
     if let Some(id) = filter.id {
         conditions += &format!(" AND id = {id}");
+    }
+    if let Some(time) = filter.as_of.map(microseconds) {
+        let [received, failed] = [RECEIVED, "first_failed_at"].map(Db::epoch_microseconds);
+        conditions += &format!(
+            " AND {received} <= {time} AND (message_id IS NULL OR ({KEY_COLUMNS}) NOT IN ( \
+                 SELECT {KEY_COLUMNS} FROM {} WHERE {failed} > {time}))",
+            tables.attempts
+        );
     }
     if let Some(state) = filter.waiting_state {
         let found = waiting_state::<Db>(tables);

@@ -321,7 +321,8 @@ impl Filter {
         self
     }
 
-    /// Excludes messages that failed or were processed after `time`, by the database's clock.
+    /// Excludes messages that failed or were processed after `time`, by the database's clock. A waiting message is
+    /// excluded if it was received or first failed after that time.
     ///
     /// Pass [`Admin::now`](crate::admin::Admin::now) before you show a count and ask for confirmation. The action then
     /// leaves newer entries alone.
@@ -470,6 +471,11 @@ impl Filter {
 
     pub(crate) fn includes_consumer(&self, name: &str) -> bool {
         self.consumer.as_ref().is_none_or(|only| only == name)
+    }
+
+    /// Returns `true` if the period ends before it begins.
+    pub(crate) fn is_period_inverted(&self) -> bool {
+        matches!((self.since, self.until), (Some(since), Some(until)) if since > until)
     }
 
     pub(crate) fn page_size(&self) -> u32 {

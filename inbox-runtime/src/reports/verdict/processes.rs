@@ -36,13 +36,26 @@ fn by_consumer(reports: &[Row]) -> BTreeMap<&str, Vec<&Row>> {
     all
 }
 
+/// Separates the processes that run or are about to be replaced from the others. Takes the latest report first.
+///
+/// A shutdown excuses the wait for a successor, but not a crash that came after it.
+fn present_and_absent<'r>(
+    reports: impl IntoIterator<Item = &'r Row>,
+    now: SystemTime,
+) -> (Vec<&'r Row>, Vec<&'r Row>) {
+    let mut has_crashed_since = false;
+    reports.into_iter().partition(|it| {
+        has_crashed_since |= it.is_silent(now);
+        it.is_running(now) || (it.has_just_stopped(now) && !has_crashed_since)
+    })
+}
+
 /// Finds consumers and sources without a process, and tables without any.
 pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
-    let is_present = |it: &Row| it.is_running(now) || it.has_just_stopped(now);
     // The last report of each subject that has no process.
     let mut gone = BTreeMap::new();
     for (name, own) in by_consumer(reports) {
-        let (present, absent): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| is_present(it));
+        let (present, absent) = present_and_absent(own, now);
         for row in absent.into_iter().filter(|_| !name.is_empty()) {
             if present.is_empty() {
                 gone.entry(Subject::consumer(name)).or_insert(row);
@@ -53,7 +66,7 @@ pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
             }
         }
     }
-    if gone.is_empty() && !reports.iter().any(is_present) {
+    if gone.is_empty() && present_and_absent(reports, now).0.is_empty() {
         let Some(last) = reports.first() else {
             let symptom = "no process has reported in the last hour, so the state of the consumers is unknown";
             let detail = AlertDetail::new(symptom)

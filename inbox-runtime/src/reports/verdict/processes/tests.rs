@@ -108,3 +108,33 @@ fn a_stopped_source_is_missing_unless_a_deploy_has_replaced_it() {
         assert_eq!(kinds([stopped(life((0, 2_000))), other]), expected);
     }
 }
+
+#[test]
+fn without_a_process_only_a_recent_shutdown_as_the_last_event_is_no_alert() {
+    for seed in 0..2_000 {
+        let rng = &mut fastrand::Rng::with_seed(seed);
+        // Each process ends later than the one before it, and they may overlap.
+        let (mut end, mut events) = (NOW - rng.u64(..400), Vec::new());
+        for _ in 0..rng.u8(1..6) {
+            events.insert(0, (end - rng.u64(..200), end, rng.bool()));
+            end -= rng.u64(1..150);
+        }
+        let reports = events
+            .iter()
+            .map(|&(start, end, is_killed)| match is_killed {
+                true => life((start, end)),
+                false => stopped(life((start, end))),
+            });
+        let mut found = kinds(reports);
+        found.retain(|kind| *kind != CrashLoop);
+
+        let may_run = |&(_, end, is_killed): &(u64, u64, bool)| is_killed && NOW - end <= 30;
+        let expected: &[_] = match *events.last().unwrap() {
+            _ if events.iter().any(may_run) => &[],
+            (_, _, true) => &[NotReporting],
+            (_, end, false) if NOW - end >= 300 => &[NotRunning],
+            _ => &[],
+        };
+        assert_eq!(found, expected, "seed {seed}: {events:?}");
+    }
+}
