@@ -83,10 +83,21 @@ pub(crate) fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
 pub(crate) fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.:/".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
+        return text.to_owned();
     }
+    // A terminal or a page would show anything else differently, and a backtick would end the command.
+    let is_shown =
+        |c: char| c.is_alphanumeric() || c == ' ' || (c.is_ascii_punctuation() && c != '`');
+    if text.chars().all(is_shown) {
+        return format!("'{}'", text.replace('\'', r"'\''"));
+    }
+    let bytes = text.as_bytes().escape_ascii().to_string();
+    format!("$'{}'", bytes.replace('`', r"\x60"))
+}
+
+/// Puts a name or an id in quotes. Unlike `{:?}`, it keeps the combining marks that many scripts need.
+pub(crate) fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
 }
 
 /// Formats a number like `1,234,567`.
@@ -123,4 +134,30 @@ pub(crate) fn excerpt(error: &str) -> String {
     const MAX_BYTES: usize = 500;
     let (kept, rest) = error.split_at(error.floor_char_boundary(MAX_BYTES));
     format!("{kept}{}", if rest.is_empty() { "" } else { "..." })
+}
+
+#[cfg(all(test, feature = "admin"))]
+mod tests {
+    use std::process::Command;
+
+    use super::shell_word;
+
+    #[test]
+    fn a_shell_reads_any_word_as_it_was() {
+        let (rng, parts) = (
+            &mut fastrand::Rng::with_seed(130),
+            "a7 é'\"\\`$!*\r\n\t\u{1b}\u{202e}\u{94d}",
+        );
+        let parts = Vec::from_iter(parts.chars());
+        let word = |_| String::from_iter((0..rng.u8(..5)).map(|_| parts[rng.usize(..parts.len())]));
+        let words = Vec::from_iter((0..500).map(word));
+        let line = Vec::from_iter(words.iter().map(|it| shell_word(it))).join(" ");
+        assert!(!line.contains(|c: char| c.is_control() || "`\u{202e}".contains(c)));
+        let script = format!(r"printf '%s\0' {line}");
+        let read = Command::new("bash").args(["-c", &script]).output().unwrap();
+        assert_eq!(
+            String::from_utf8(read.stdout).unwrap(),
+            words.join("\0") + "\0"
+        );
+    }
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
-    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, Operator, OutboxSize, Progress,
-    Reassignment, RerunRequest, ResendReport, Role,
+    Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, Operator, Progress, Reassignment,
+    RerunRequest, ResendReport, Role,
 };
 
 use super::format::{self, plural};
@@ -37,17 +37,14 @@ pub(super) enum Action {
     DiscardAll(Filter),
     ForgetAll(Filter),
     RetryAllNow(Filter),
-    DeadLetterAll {
-        consumer: String,
-        message_type: Option<String>,
-    },
+    DeadLetterAll(Filter),
     Reassign(Reassignment),
     Rerun {
         filter: Filter,
         id: String,
         reason: String,
     },
-    RetryAllOutbox,
+    RetryAllOutbox(Filter),
     RedirectOutbox {
         from: String,
         to: String,
@@ -95,11 +92,26 @@ impl Action {
         | Self::DiscardAll(filter)
         | Self::ForgetAll(filter)
         | Self::RetryAllNow(filter)
+        | Self::DeadLetterAll(filter)
+        | Self::RetryAllOutbox(filter)
+        | Self::Resend(filter)
         | Self::Rerun { filter, .. } = &mut self
         {
             *filter = filter.clone().as_of(time);
         }
+        if let Self::Rows(RowAction::Discard { as_of } | RowAction::Forget { as_of }, _) = &mut self
+        {
+            *as_of = Some(time);
+        }
         self
+    }
+
+    /// Keeps the action to the `count` of its confirmation, where a time cannot. The outbox does not record when a
+    /// message became a dead letter, but relays try its messages in the order of their ids.
+    pub(super) fn limit_count(&mut self, count: u64) {
+        if let Self::RetryAllOutbox(filter) = self {
+            *filter = filter.clone().limit(count.try_into().unwrap_or(u32::MAX));
+        }
     }
 
     /// Returns the confirmation prompt, or `None` if the action does not need one.
@@ -130,7 +142,7 @@ impl Action {
         let (letters, mut reasons) = (admin.dead_letters(), Vec::new());
         match self {
             Self::Rows(RowAction::ForceReplay { .. }, ids) => return force_risks(admin, ids).await,
-            Self::Rows(RowAction::Discard | RowAction::Forget, ids) => {
+            Self::Rows(RowAction::Discard { .. } | RowAction::Forget { .. }, ids) => {
                 for &id in ids {
                     // The action reports a dead letter that is gone.
                     reasons.extend(letters.entry(id).await.map(|it| it.reason));
@@ -152,7 +164,7 @@ impl Action {
         let is_taken = reasons.contains(&Collision) || reasons.contains(&Blocked);
         let keeps_record = matches!(
             self,
-            Self::DiscardAll(_) | Self::Rows(RowAction::Discard, _)
+            Self::DiscardAll(_) | Self::Rows(RowAction::Discard { .. }, _)
         );
         let warnings: &[_] = match self {
             Self::ForceReplayAll(filter) if !filter.names_cause() => &[CLAIMS_EXPIRED],
@@ -180,7 +192,7 @@ impl Action {
     async fn releases_key<Db: InboxDatabase>(&self, admin: &Admin<Db>) -> Result<bool, AdminError> {
         let mut filters = Vec::new();
         match self {
-            Self::Rows(RowAction::Discard | RowAction::Forget, ids) => {
+            Self::Rows(RowAction::Discard { .. } | RowAction::Forget { .. }, ids) => {
                 for &id in ids {
                     let entry = admin.dead_letters().entry(id).await.ok();
                     filters.extend(
@@ -242,31 +254,23 @@ impl Action {
             Self::RetryAllNow(filter) => {
                 format!("retry {} now ({filter})", counted("waiting message"))
             }
-            Self::DeadLetterAll {
-                consumer,
-                message_type,
-            } => {
-                let of_type = message_type
-                    .as_ref()
-                    .map(|name| format!(" with the type {name:?}"));
-                let messages = counted("waiting message");
-                format!(
-                    "dead-letter {messages} of `{consumer}`{}",
-                    of_type.unwrap_or_default()
-                )
-            }
+            Self::DeadLetterAll(filter) => format!(
+                "dead-letter {} ({filter}), and run any later messages of their ordering keys without them",
+                counted("waiting message")
+            ),
             Self::Reassign(change) => format!("reassign {change}"),
             Self::Rerun { filter, reason, .. } => {
                 let messages = counted("processed message");
                 format!("apply {messages} a second time ({reason}; {filter})")
             }
-            Self::RetryAllOutbox => {
-                let more = or_more(count == OutboxSize::MAX_COUNT);
-                format!("retry {}{more} in the outbox", counted("dead letter"))
+            Self::RetryAllOutbox(filter) => {
+                format!("retry {} in the outbox ({filter})", counted("dead letter"))
             }
             Self::RedirectOutbox { from, to } => {
                 let messages = counted("unsent message");
-                format!("redirect {messages} from `{from}` to `{to}`")
+                format!(
+                    "redirect {messages} from `{from}` to `{to}`, and any that are written in the meantime"
+                )
             }
             Self::AcceptIds { consumer, .. } => format!(
                 "let consumer `{consumer}` change its id rules or its name, which applies processed messages again if \
@@ -325,17 +329,9 @@ impl Action {
             | Self::DiscardAll(filter)
             | Self::ForgetAll(filter) => admin.dead_letters().count(filter).await,
             Self::RetryAllNow(filter) => admin.messages().count_delayed(filter).await,
-            Self::DeadLetterAll {
-                consumer,
-                message_type,
-            } => {
-                admin
-                    .messages()
-                    .count_waiting(consumer, message_type.as_deref())
-                    .await
-            }
+            Self::DeadLetterAll(filter) => admin.messages().count_waiting(filter).await,
             Self::Rerun { filter, .. } => admin.messages().count_processed(filter).await,
-            Self::RetryAllOutbox => Ok(admin.outbox().size().await?.dead),
+            Self::RetryAllOutbox(filter) => admin.outbox().count_dead(filter).await,
             Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
             Self::Erase(filter) => admin.count_erasable(filter).await,
             Self::Rows(_, ids) => Ok(ids.len() as u64),
@@ -360,14 +356,10 @@ impl Action {
             Self::RetryAllNow(filter) => {
                 total(messages.retry_now(filter, progress).await?, "due now")
             }
-            Self::DeadLetterAll {
-                consumer,
-                message_type,
-            } => {
-                let changing =
-                    messages.dead_letter_all(consumer, message_type.as_deref(), progress);
-                total(changing.await?, "dead-lettered")
-            }
+            Self::DeadLetterAll(filter) => total(
+                messages.dead_letter_all(filter, progress).await?,
+                "dead-lettered",
+            ),
             Self::Reassign(change) => {
                 let report = messages.reassign(change).await?;
                 Outcome::new(report.moved, report.to_string())
@@ -377,7 +369,7 @@ impl Action {
                 let report = messages.rerun(filter, request, progress).await?;
                 Outcome::new(report.queued, report.to_string())
             }
-            Self::RetryAllOutbox => total(outbox.retry_all().await?, "due now"),
+            Self::RetryAllOutbox(filter) => total(outbox.retry_all(filter).await?, "due now"),
             Self::RedirectOutbox { from, to } => {
                 total(outbox.redirect(from, to).await?, "redirected")
             }

@@ -2,11 +2,12 @@
 
 use inbox_runtime::admin::{ConsumerRecord, MessageRecord, RecordKind, WaitingState};
 
+use super::format;
 use super::table::Cell::{self, Empty, Id, Span, Time};
 use super::table::Table;
 
-const NOT_FOUND: &str = "Not found. The message has not arrived or is still in flight, was dropped or forgotten, or \
-    is older than the retention. The id of a CloudEvent includes its source, as in `8:/shop-eu:1`.";
+const NOT_FOUND: &str = "Not found. The message has not arrived, is still in flight, has no id yet, was dropped or \
+    forgotten, or is older than the retention. The id of a CloudEvent includes its source, as in `8:/shop-eu:1`.";
 
 pub(super) fn records(title: &'static str, records: &[MessageRecord]) -> Table {
     let rows = records.iter().map(|record| {
@@ -35,6 +36,13 @@ pub(super) fn records(title: &'static str, records: &[MessageRecord]) -> Table {
 pub(super) fn truncation(records: &[MessageRecord], limit: u32) -> Option<String> {
     (records.len() >= limit as usize)
         .then(|| format!("Showing at most {limit} rows from each table."))
+}
+
+/// Returns the paragraphs that report an erasure that has left something.
+pub(super) fn leftovers(erased: u64, left: &[String]) -> Vec<String> {
+    let places = left.iter().map(|it| format::sentence(it) + ".");
+    let summary = format!("{erased} erased, but some data may be left.");
+    Vec::from_iter([summary].into_iter().chain(places))
 }
 
 pub(super) fn retention(consumers: &[ConsumerRecord]) -> Table {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
-    Admin, AdminError, ConsumerRecord, ConsumerState, ConsumerStatus, Filter, OutboxEntry,
-    OutboxState, ProcessState, Status, WaitingState,
+    Admin, AdminError, AuditEntry, ConsumerRecord, ConsumerState, ConsumerStatus, Filter,
+    OutboxEntry, OutboxState, ProcessState, Status, WaitingEntry, WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
+use inbox_runtime::{Envelope, InboxDatabase};
 
 use crate::format::list;
 
@@ -36,20 +36,77 @@ pub(super) struct Unsent {
     pub(super) entry: OutboxEntry,
 }
 
-/// Lists the oldest outbox messages in each state, or `only` in one.
+/// The oldest outbox messages in each state.
+#[derive(Default)]
+pub(super) struct UnsentPage {
+    pub(super) entries: Vec<Unsent>,
+    /// The states that have more messages, each with the id after which they continue.
+    pub(super) next: Vec<(&'static str, i64)>,
+}
+
+/// Lists the outbox messages in each state, or `only` in one.
 pub(super) async fn unsent<Db: InboxDatabase>(
     admin: &Admin<Db>,
     only: Option<&str>,
     filter: &Filter,
-) -> Result<Vec<Unsent>, AdminError> {
-    let mut unsent = Vec::new();
+) -> Result<UnsentPage, AdminError> {
+    let mut all = UnsentPage::default();
     for (state, value) in OUTBOX_STATES {
         if only.is_none_or(|only| only == state) {
-            let entries = admin.outbox().list(value, filter).await?.entries;
-            unsent.extend(entries.into_iter().map(|entry| Unsent { state, entry }));
+            let page = admin.outbox().list(value, filter).await?;
+            all.next.extend(page.next.map(|id| (state, id)));
+            let entries = page.entries.into_iter();
+            all.entries
+                .extend(entries.map(|entry| Unsent { state, entry }));
         }
     }
-    Ok(unsent)
+    Ok(all)
+}
+
+/// Returns an unsent outbox message with its content.
+pub(super) async fn unsent_message<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    id: i64,
+) -> Result<(Unsent, Envelope), AdminError> {
+    let row = unsent(admin, None, &Filter::new().id(id))
+        .await?
+        .entries
+        .pop();
+    // An operator needs the error of a row with invalid headers most of all.
+    let envelope = admin.outbox().get(id).await.or_else(|error| match error {
+        AdminError::Database(sqlx::Error::Decode(_)) => Ok(Some(Envelope::default())),
+        error => Err(error),
+    });
+    let wanted = "unsent message";
+    row.zip(envelope?)
+        .ok_or(AdminError::NotInOutbox { id, wanted })
+}
+
+/// Lists waiting messages, and returns the id after which the list continues.
+///
+/// The first page has the most urgent ones. They keep changing places, so the next pages have all of them, by id.
+pub(super) async fn waiting<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+    after: Option<i64>,
+    limit: u32,
+) -> Result<(Vec<WaitingEntry>, Option<i64>), AdminError> {
+    let page = paged(filter.clone(), after, limit);
+    let entries = admin.messages().waiting(&page).await?;
+    let last = entries.get(limit as usize - 1);
+    let next = last.map(|it| after.map_or(0, |_| it.id.into()));
+    Ok((entries, next))
+}
+
+pub(super) fn paged(filter: Filter, after: Option<i64>, limit: u32) -> Filter {
+    after.into_iter().fold(filter.limit(limit), Filter::after)
+}
+
+pub(super) async fn latest_changes<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    limit: u32,
+) -> Result<Vec<AuditEntry>, AdminError> {
+    Ok(admin.audit_log(&Filter::new().limit(limit)).await?.entries)
 }
 
 pub(super) async fn record_of<Db: InboxDatabase>(

@@ -25,8 +25,13 @@ pub(super) enum RowAction {
         /// The operator knows about the replays up to this time, or about none.
         known_until: Option<SystemTime>,
     },
-    Discard,
-    Forget,
+    /// Leaves a dead letter that was replayed or has failed again after `as_of`.
+    Discard {
+        as_of: Option<SystemTime>,
+    },
+    Forget {
+        as_of: Option<SystemTime>,
+    },
     /// Retries a waiting message if it also matches the filter.
     RetryNow(Box<Filter>),
     DeadLetter,
@@ -55,17 +60,9 @@ impl RowAction {
             Self::RetryOutbox => {
                 let mut early = Vec::new();
                 for &id in ids {
-                    let from_here = Filter::new().after(id.saturating_sub(1)).limit(1);
-                    let page = admin
-                        .outbox()
-                        .list(OutboxState::Scheduled, &from_here)
-                        .await?;
-                    early.extend(
-                        page.entries
-                            .iter()
-                            .map(|it| i64::from(it.id))
-                            .find(|it| *it == id),
-                    );
+                    let (outbox, row) = (admin.outbox(), Filter::new().id(id));
+                    let page = outbox.list(OutboxState::Scheduled, &row).await?;
+                    early.extend(page.entries.first().and(Some(id)));
                 }
                 if early.is_empty() {
                     return Ok(None);
@@ -77,10 +74,10 @@ impl RowAction {
                 )
             }
             Self::ForceReplay { .. } => format!("force a replay of dead letter{s} {all}"),
-            Self::Discard => {
+            Self::Discard { .. } => {
                 format!("permanently delete dead letter{s} {all} and {its} message{s}")
             }
-            Self::Forget => format!("permanently delete dead letter{s} {all}, {FORGETTING}"),
+            Self::Forget { .. } => format!("permanently delete dead letter{s} {all}, {FORGETTING}"),
             Self::RetryNow(_) => {
                 let mut early = Vec::new();
                 for &id in ids {
@@ -129,7 +126,10 @@ impl RowAction {
         id: i64,
     ) -> Result<Vec<String>, AdminError> {
         Ok(match self {
-            Self::Replay | Self::ForceReplay { .. } | Self::Discard | Self::Forget => {
+            Self::Replay
+            | Self::ForceReplay { .. }
+            | Self::Discard { .. }
+            | Self::Forget { .. } => {
                 let entry = admin.dead_letters().entry(id).await?;
                 entry.recipients.into_iter().chain(entry.consumer).collect()
             }
@@ -219,7 +219,12 @@ impl RowAction {
                 )),
                 _ => letters.force_replay(id).await.map(Outcome::from),
             },
-            Self::Discard | Self::Forget
+            Self::Discard { as_of: Some(time) } | Self::Forget { as_of: Some(time) }
+                if has_changed(admin, id, *time).await =>
+            {
+                Err(AdminError::Changed { id })
+            }
+            Self::Discard { .. } | Self::Forget { .. }
                 if let Some(waiting) = queued_replay(admin, id).await? =>
             {
                 let mut outcome = total(0, "deleted");
@@ -233,8 +238,8 @@ impl RowAction {
                 });
                 Ok(outcome)
             }
-            Self::Discard => letters.discard(id).await.map(done("deleted")),
-            Self::Forget => letters.forget(id).await.map(done("forgotten")),
+            Self::Discard { .. } => letters.discard(id).await.map(done("deleted")),
+            Self::Forget { .. } => letters.forget(id).await.map(done("forgotten")),
             Self::RetryNow(filter) => {
                 let filter = filter.clone().id(id);
                 let mut outcome = total(messages.retry_now(&filter, |_| ()).await?, "due now");
@@ -267,6 +272,17 @@ pub(super) fn message_of(entry: &DeadLetterEntry) -> Option<Filter> {
         .consumer(entry.consumer.as_ref()?)
         .message_ids([entry.message_id.as_ref()?]);
     Some(entry.tenant.iter().fold(filter, Filter::tenant))
+}
+
+/// Returns `true` if a dead letter was replayed or has failed again after `time`.
+async fn has_changed<Db: InboxDatabase>(
+    admin: &Admin<Db, Operator>,
+    id: i64,
+    time: SystemTime,
+) -> bool {
+    // The action reports a dead letter that is gone.
+    let entry = admin.dead_letters().entry(id).await;
+    entry.is_ok_and(|it| it.last_failed_at > time || it.replayed_at > Some(time))
 }
 
 /// Returns the waiting message that a replay of this dead letter has queued. Deleting the dead letter would not stop it.

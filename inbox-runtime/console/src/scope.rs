@@ -54,6 +54,7 @@ impl Action {
             | Self::DiscardAll(filter)
             | Self::ForgetAll(filter)
             | Self::RetryAllNow(filter)
+            | Self::DeadLetterAll(filter)
             | Self::Rerun { filter, .. }
             | Self::Erase(filter)
             | Self::Purge(filter) => Some(filter),

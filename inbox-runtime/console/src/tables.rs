@@ -5,8 +5,8 @@ use std::time::Duration;
 use inbox_runtime::Envelope;
 use inbox_runtime::admin::{
     AuditEntry, BlockedKey, ConsumerState, ConsumerStatus, DeadLetterCause, DeadLetterEntry,
-    DeadLetterReason, MessageCounts, Partition, ProcessState, ProcessedEntry, ReplayCheck, Status,
-    TableStats, Unfinished, WaitingDetails, WaitingEntry, WaitingState,
+    DeadLetterReason, MessageCounts, OutboxEntry, Partition, ProcessState, ProcessedEntry,
+    ReplayCheck, Status, TableStats, Unfinished, WaitingDetails, WaitingEntry, WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
 use serde::Serialize;
@@ -50,8 +50,21 @@ pub(super) fn unfinished(found: &Unfinished) -> Table {
     Table::new("Unfinished", "", [row])
 }
 
+/// Returns the consumers that need attention, and then the others.
+pub(super) fn by_urgency(status: &Status) -> Vec<(&String, &ConsumerStatus)> {
+    let mut all = Vec::from_iter(&status.consumers);
+    all.sort_by_cached_key(|(name, consumer)| {
+        name.is_empty()
+            || !matches!(
+                consumer_state(status, name, consumer),
+                Cell::State(_, false)
+            )
+    });
+    all
+}
+
 pub(super) fn consumers(status: &Status) -> Table {
-    let rows = status.consumers.iter().map(|(name, consumer)| {
+    let rows = by_urgency(status).into_iter().map(|(name, consumer)| {
         let errors = consumer.minutes.iter().map(errors).sum();
         [
             ("consumer", Cell::text(consumer_name(name))),
@@ -117,6 +130,10 @@ pub(super) fn handlers(consumer: &ConsumerStatus) -> Table {
                 handler
                     .last_message_at
                     .map_or(Cell::text("none since startup"), Time),
+            ),
+            (
+                "period",
+                Cell::text(format!("last {}", format::span(handler.period))),
             ),
             ("processed", Number(handler.counts.processed)),
             ("failed attempts", if_any(handler.counts.failures, Number)),
@@ -409,11 +426,11 @@ pub(super) fn audit_log(entries: &[AuditEntry]) -> Table {
         [
             ("when", Time(entry.started_at)),
             ("who", Cell::text(&entry.by)),
-            ("action", Cell::text(&entry.action)),
-            ("result", Cell::text(result)),
+            ("action", Cell::Whole(entry.action.clone())),
+            ("result", Cell::Whole(result.to_owned())),
         ]
     });
-    Table::new("Audit log", "No changes yet.", rows)
+    Table::new("Audit log", "No changes.", rows)
 }
 
 pub(super) fn dead_letters(entries: &[DeadLetterEntry]) -> Table {
@@ -690,24 +707,48 @@ pub(super) fn processed(entries: &[ProcessedEntry]) -> Table {
 
 pub(super) fn outbox(entries: &[Unsent]) -> Table {
     let rows = entries.iter().map(|Unsent { state, entry }| {
-        let state = match *state {
-            "dead" => Cell::state(*state, false),
-            _ => Cell::text(*state),
-        };
         [
             ("id", Id(entry.id.into())),
-            ("state", state),
+            ("state", outbox_state(state)),
             ("written", Time(entry.created_at)),
-            ("destination", Cell::text(&entry.destination)),
-            (
-                "to",
-                Cell::text(if entry.is_local { "local" } else { "broker" }),
-            ),
+            ("due", entry.next_attempt_at.map_or(Empty, Time)),
+            ("destination", destination(entry)),
             ("tenant", entry.tenant.as_ref().into()),
+            ("message id", Cell::text(&entry.message_id)),
             ("blocked key", entry.blocked_key.as_ref().into()),
             ("attempts", Number(entry.attempts.into())),
             ("failure", entry.failure.as_ref().into()),
         ]
     });
-    Table::new("Outbox", "No unsent messages.", rows).without_empty("tenant")
+    let table = Table::new("Outbox", "No unsent messages.", rows);
+    table.without_empty("tenant").without_empty("due")
+}
+
+pub(super) fn outbox_message(Unsent { state, entry }: &Unsent, envelope: &Envelope) -> Table {
+    let due = entry.next_attempt_at.map(format::timestamp);
+    let row = [
+        ("id", Id(entry.id.into())),
+        ("state", outbox_state(state)),
+        ("destination", destination(entry)),
+        ("tenant", entry.tenant.as_ref().into()),
+        ("message id", Cell::text(&entry.message_id)),
+        ("type", envelope.message_type.as_ref().into()),
+        ("blocked key", entry.blocked_key.as_ref().into()),
+        ("attempts", Number(entry.attempts.into())),
+        ("written", Time(entry.created_at)),
+        ("due", due.as_ref().into()),
+    ];
+    Table::new("Outbox message", "", [row]).without_empty("tenant")
+}
+
+fn outbox_state(name: &str) -> Cell {
+    match name {
+        "dead" => Cell::state(name, false),
+        _ => Cell::text(name),
+    }
+}
+
+fn destination(entry: &OutboxEntry) -> Cell {
+    let kind = if entry.is_local { " (local)" } else { "" };
+    Cell::text(format!("{}{kind}", entry.destination))
 }

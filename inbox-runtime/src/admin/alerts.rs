@@ -8,7 +8,7 @@ use crate::maintenance::{nodes, partitions};
 use crate::observe::{Alert, AlertDetail, AlertKind, Subject};
 use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::about;
-use crate::wording::list;
+use crate::wording::{list, quoted};
 
 impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Finds the database's nodes that are down, even if no process is running to report them.
@@ -36,15 +36,14 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         for record in records {
             let name = &record.name;
             if record.paused_at.is_some() {
-                let by = record.paused_by.as_deref().unwrap_or_default();
+                let by = quoted(record.paused_by.as_deref().unwrap_or_default());
                 let effect = match stopped_with(name, running) {
                     others if others.is_empty() => String::new(),
                     others => format!(", which also stops {}", list(others.into_iter())),
                 };
-                let detail = AlertDetail::new(format!(
-                    "the consumer `{name}` was paused by {by:?}{effect}"
-                ))
-                .remedy(format!("run `inbox consumers resume {name}` to resume it"));
+                let detail =
+                    AlertDetail::new(format!("the consumer `{name}` was paused by {by}{effect}"))
+                        .remedy(format!("run `inbox consumers resume {name}` to resume it"));
                 alerts.push(about(name, AlertKind::Paused, record.paused_at, detail));
             }
             if record.partitioned_from.is_some() {

@@ -1,8 +1,11 @@
 //! Erases the payloads of a message or a tenant.
 
+use std::collections::HashSet;
+use std::iter;
+
 use super::validate::{check_filter, check_names_consumers, check_selects_messages};
 use super::{Admin, AdminError, CanChange, Filter, Role};
-use crate::db::{Erasable, InboxDatabase, Search};
+use crate::db::{Erasable, InboxDatabase, Search, published_ids};
 
 /// The number of keys read per query. It is large, because a search by tenant scans the table.
 const SEARCH_SIZE: usize = 100_000;
@@ -10,31 +13,48 @@ const SEARCH_SIZE: usize = 100_000;
 /// The number of rows erased per transaction.
 const BATCH_SIZE: usize = 200;
 
+/// The number of local messages whose published messages one statement looks for.
+const CAUSES_PER_FILTER: usize = 1000;
+
 const SUBJECT: &str = "a message to erase";
+
+/// The filters that together select the rows to erase.
+pub(super) struct Selection {
+    /// The operator's messages, and those that they have published.
+    pub(super) messages: Filter,
+    /// The messages that local ones among them have published in turn.
+    pub(super) later: Vec<Filter>,
+}
+
+impl Selection {
+    pub(super) fn all(&self) -> impl Iterator<Item = &Filter> {
+        iter::once(&self.messages).chain(&self.later)
+    }
+}
 
 impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Counts the rows that [`erase`](Self::erase) would change.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as `erase`, except for [`AdminError::NoConsumer`].
+    /// Returns the same errors as `erase`, except for [`AdminError::NoConsumer`]. It returns
+    /// [`AdminError::PartlyErased`] only if there is nothing else to erase.
     pub async fn count_erasable(&self, filter: &Filter) -> Result<u64, AdminError> {
-        let filter = &self.resolve_ids(filter).await?;
-        self.check_erasable(filter).await?;
-        let mut count = 0;
-        for table in Erasable::ALL {
-            count += self
-                .read(|conn, statements| Box::pin(table.count::<Db>(conn, *statements, filter)))
-                .await?;
+        let selection = self.select_erasable(filter).await?;
+        self.check_finished(&selection).await?;
+        let count = self.count_with_content(&selection).await?;
+        if count == 0 {
+            self.check_nothing_left(filter, &selection, 0).await?;
         }
         Ok(count)
     }
 
     /// Permanently erases the data of finished messages, and returns the number of rows changed.
     ///
-    /// This removes their payloads, headers, error texts and step results, and the payloads and headers of the messages
-    /// that they published, local or not. Claims stay, so a copy is still a duplicate. An erased message cannot run
-    /// again. See [Finding and erasing messages](crate::guide::finding) for the data that remains.
+    /// This removes their payloads, headers, ordering keys, error texts and step results, and those of the messages
+    /// that they published. It continues through the messages that local ones have published in turn. Claims stay, so a
+    /// copy is still a duplicate. An erased message cannot run again. See
+    /// [Finding and erasing messages](crate::guide::finding) for the data that remains.
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Ids without a tenant select the messages of every tenant.
     /// It also needs [`all_consumers`](Filter::all_consumers), because no consumer may keep a copy of erased data.
@@ -44,6 +64,9 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns [`AdminError::Unfinished`], and erases nothing, if a selected message or one that it published is
     /// waiting, running, unsent or an open dead letter. A message that has begun a [step](crate::Steps) is also
     /// unfinished until it is processed or dead-lettered, or has had no attempt for a day.
+    ///
+    /// Returns [`AdminError::PartlyErased`] if the tables may still hold some of the data afterward, for example in a
+    /// dead letter without an id.
     ///
     /// If a message arrives or runs again during the call, the call may stop partway with that error or
     /// [`AdminError::Busy`]. It is safe to repeat.
@@ -63,26 +86,34 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     where
         R: CanChange,
     {
-        let filter = &self.resolve_ids(filter).await?;
-        self.check_erasable(filter).await?;
+        let selection = &self.select_erasable(filter).await?;
+        self.check_finished(selection).await?;
         check_names_consumers(filter)?;
         let work = async {
             let mut erased = 0;
             for table in Erasable::ALL {
-                erased += self.erase_from(table, filter).await?;
+                for part in selection.all() {
+                    erased += self.erase_from(table, part, selection).await?;
+                }
                 // No replay or rerun can start from here on. One that has already started still needs its step results.
                 if table == Erasable::Messages {
-                    self.check_erasable(filter).await?;
+                    self.check_finished(selection).await?;
                 }
             }
+            self.check_nothing_left(filter, selection, erased).await?;
             Ok(erased)
         };
-        let action = format!("erase payloads ({filter})");
+        let action = format!("erase payloads ({})", selection.messages);
         self.audited(action, work, |count| format!("{count} erased"))
             .await
     }
 
-    async fn erase_from(&self, table: Erasable, filter: &Filter) -> Result<u64, AdminError> {
+    async fn erase_from(
+        &self,
+        table: Erasable,
+        filter: &Filter,
+        selection: &Selection,
+    ) -> Result<u64, AdminError> {
         let (names, mut total) = (Db::table_names(self.statements()), 0);
         loop {
             let search = self.read(|conn, statements| {
@@ -98,7 +129,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             }
             // A row has changed since the search, so it may still have its content.
             if erased < rows.len() as u64 {
-                self.check_erasable(filter).await?;
+                self.check_finished(selection).await?;
                 return Err(AdminError::busy(SUBJECT, None));
             }
             total += erased;
@@ -108,15 +139,52 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         }
     }
 
-    async fn check_erasable(&self, filter: &Filter) -> Result<(), AdminError> {
+    async fn select_erasable(&self, filter: &Filter) -> Result<Selection, AdminError> {
         check_filter(filter, "erasing payloads", &[&["message_ids", "tenant"]])?;
         check_selects_messages(filter)?;
-        let search = self.read(|conn, statements| {
-            Box::pin(Search::<Db>::new(conn, *statements, filter).unfinished())
-        });
-        match search.await? {
-            records if records.is_empty() => Ok(()),
-            records => Err(AdminError::Unfinished { records }),
+        let (messages, mut descendants) = (self.resolve_ids(filter).await?, Vec::new());
+        let (mut unread, mut seen) = (vec![messages.clone()], HashSet::new());
+        while let Some(parents) = unread.pop() {
+            let search = self.read(|conn, statements| {
+                Box::pin(published_ids::<Db>(conn, *statements, &parents))
+            });
+            let mut ids = search.await?;
+            ids.retain(|id| seen.insert(id.clone()));
+            unread.extend(ids.chunks(CAUSES_PER_FILTER).map(Filter::published_by));
+            descendants.extend(ids);
         }
+        let descendants = descendants.chunks(CAUSES_PER_FILTER);
+        Ok(Selection {
+            messages,
+            later: descendants.map(Filter::published_by).collect(),
+        })
+    }
+
+    pub(super) async fn count_with_content(
+        &self,
+        selection: &Selection,
+    ) -> Result<u64, AdminError> {
+        let mut count = 0;
+        for filter in selection.all() {
+            for table in Erasable::ALL {
+                count += self
+                    .read(|conn, statements| Box::pin(table.count::<Db>(conn, *statements, filter)))
+                    .await?;
+            }
+        }
+        Ok(count)
+    }
+
+    async fn check_finished(&self, selection: &Selection) -> Result<(), AdminError> {
+        for filter in selection.all() {
+            let search = self.read(|conn, statements| {
+                Box::pin(Search::<Db>::new(conn, *statements, filter).unfinished())
+            });
+            let records = search.await?;
+            if !records.is_empty() {
+                return Err(AdminError::Unfinished { records });
+            }
+        }
+        Ok(())
     }
 }

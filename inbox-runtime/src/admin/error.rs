@@ -3,6 +3,7 @@
 use inbox_core::schema::InvalidTableNames;
 
 use crate::db::{BlockingSession, MessageRecord, RerunRecord};
+use crate::wording::quoted;
 
 /// An error from an [`Admin`](super::Admin) method.
 ///
@@ -54,7 +55,7 @@ pub enum AdminError {
     )]
     NoConsumer,
     /// A message id in the filter exists in several [scopes](crate::SourceConfig::id_scope).
-    #[error("the id {id:?} matches several messages; pass one of {matches:?}")]
+    #[error("the id {} matches several messages; pass one of {}", quoted(id), serde_json::json!(matches))]
     AmbiguousId {
         /// The id in the filter.
         id: String,
@@ -71,6 +72,14 @@ pub enum AdminError {
         /// The unfinished rows, up to 50 of each kind.
         records: Vec<MessageRecord>,
     },
+    /// Everything that is known to belong to the selected messages is erased, but other rows may hold their data too.
+    #[error("{erased} erased, but some data may be left: {}", left.join(". Also, "))]
+    PartlyErased {
+        /// The number of rows that were changed.
+        erased: u64,
+        /// One sentence for each place, with its reason and its remedy.
+        left: Vec<String>,
+    },
     /// The dead letter no longer has its message.
     #[error(
         "dead letter {id} cannot be replayed, because an operator or the purge has erased its payload"
@@ -80,7 +89,7 @@ pub enum AdminError {
         id: i64,
     },
     /// A text argument, such as the operator's name, is blank or cannot be saved.
-    #[error("{text:?} is not a valid {what}: {problem}")]
+    #[error("{} is not a valid {what}: {problem}", quoted(text))]
     InvalidText {
         /// The kind of argument, for example "operator name".
         what: &'static str,
@@ -199,9 +208,9 @@ pub enum AdminError {
     },
     /// The rerun id was already used with a different filter.
     #[error(
-        "the rerun id {:?} was used by {:?} with a different filter ({}); choose a new id, or use that filter to \
+        "the rerun id {} was used by {} with a different filter ({}); choose a new id, or use that filter to \
          continue the rerun",
-        record.id, record.by, record.filter
+        quoted(&record.id), quoted(&record.by), record.filter
     )]
     RerunIdUsed {
         /// The earlier rerun with this id.

@@ -1,10 +1,9 @@
-//! The `Admin` type: opening the tables, and writing the audit log.
+//! The `Admin` type: opening the tables, and naming the operator.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use inbox_core::__internal::Isolation;
 use inbox_core::schema::Tables;
@@ -13,15 +12,13 @@ use tokio::sync::Mutex;
 
 use super::locked::unless_locked;
 use super::pool::UncachedPool;
-use super::validate::check_name;
-use super::{AdminError, CanChange, Operator, ReadOnly, Role};
+use super::{AdminError, Operator, ReadOnly, Role};
 use crate::connection::Checkout;
 use crate::context::Context;
 use crate::db::{
-    AuditEntry, AuditRows, Begin, FailureText, Finding, InboxDatabase, InspectOptions, RowCounts,
-    SessionConfig, Severity, Timestamped, without_statement_cache,
+    Begin, Finding, InboxDatabase, InspectOptions, RowCounts, SessionConfig, Severity, Timestamped,
+    without_statement_cache,
 };
-use crate::log_mask::masked;
 use crate::maintenance::inspect;
 use crate::observe::Clock;
 use crate::records::DatabaseRisks;
@@ -29,8 +26,6 @@ use crate::reports::documents::TablesReport;
 
 /// How long a change waits for a copy of the message that is in flight.
 pub(super) const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
-
-const AUDIT_LOG: &str = "the audit log";
 
 /// How long the server keeps an idle transaction open, in case its client is gone.
 const IDLE_LIMIT: Duration = Duration::from_secs(30);
@@ -268,93 +263,6 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Returns an error if the query fails.
     pub async fn now(&self) -> Result<SystemTime, AdminError> {
         self.read(|conn, _| Box::pin(Db::now(conn))).await
-    }
-
-    /// Returns the latest `limit` changes that operators made, newest first.
-    ///
-    /// Entries are kept in `inbox_audit` for 90 days. The entry that records a `Messages::rerun` is kept until you
-    /// delete it.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the query fails.
-    pub async fn audit_log(&self, limit: u32) -> Result<Vec<AuditEntry>, AdminError> {
-        self.read(|conn, statements| {
-            Box::pin(async move { AuditRows::<Db>::new(conn, *statements).latest(limit).await })
-        })
-        .await
-    }
-}
-
-impl<Db: InboxDatabase, R: CanChange> Admin<Db, R> {
-    /// Writes an audit entry, runs `work`, and adds the result. If the entry cannot be written, `work` does not run.
-    #[inline(never)] // See `precompiled`.
-    pub(super) fn audited<'a, T: Send + 'a>(
-        &'a self,
-        action: String,
-        work: impl Future<Output = Result<T, AdminError>> + Send + 'a,
-        summary: fn(&T) -> String,
-    ) -> BoxFuture<'a, Result<T, AdminError>> {
-        self.audited_boxed(action, work.boxed(), summary).boxed()
-    }
-
-    async fn audited_boxed<T>(
-        &self,
-        action: String,
-        work: BoxFuture<'_, Result<T, AdminError>>,
-        summary: fn(&T) -> String,
-    ) -> Result<T, AdminError> {
-        let by = self.role.name();
-        check_name(by)?;
-        let (id, action) = (
-            &format!("{:032x}", fastrand::u128(..)),
-            &FailureText::new(action),
-        );
-        self.record_start(id, by, action.as_str()).await?;
-        let outcome = work.await;
-        let result = match &outcome {
-            Ok(value) => FailureText::new(summary(value)),
-            Err(error) => FailureText::of_error(error),
-        };
-        self.record_result(id, by, action.as_str(), result.as_str())
-            .await;
-        outcome
-    }
-
-    async fn record_start(&self, id: &str, by: &str, action: &str) -> Result<(), AdminError> {
-        let statements = self.statements();
-        self.write(AUDIT_LOG, |session, _| {
-            Box::pin(async move {
-                AuditRows::<Db>::new(session.tx(), statements)
-                    .start(id, by, action)
-                    .await
-            })
-        })
-        .await
-    }
-
-    /// The action has happened, so its caller gets the outcome even if that cannot be recorded.
-    async fn record_result(&self, id: &str, by: &str, action: &str, result: &str) {
-        tracing::info!(
-            by,
-            action,
-            result = masked(result),
-            "an admin action finished"
-        );
-        let statements = self.statements();
-        let finishing = self.write(AUDIT_LOG, |session, _| {
-            Box::pin(async move {
-                AuditRows::<Db>::new(session.tx(), statements)
-                    .finish(id, result)
-                    .await
-            })
-        });
-        if let Err(error) = finishing.await {
-            tracing::warn!(
-                error = FailureText::of_error(&error).masked(),
-                "the result of an admin action could not be recorded"
-            );
-        }
     }
 }
 

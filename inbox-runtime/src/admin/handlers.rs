@@ -21,6 +21,9 @@ use crate::reports::fleet::Consumer;
 pub struct HandlerStatus {
     /// The handler, as `name (file:line)`.
     pub name: String,
+    /// The length of that period, which ends with the latest reports.
+    #[serde(with = "crate::serde_time")]
+    pub period: Duration,
     /// The outcomes of its messages.
     pub counts: MessageCounts,
     /// The mean time of a call, or `None` if none has ended.
@@ -37,8 +40,11 @@ impl HandlerStatus {
     pub(super) fn all_of(consumer: &Consumer<'_>) -> Vec<Self> {
         let handlers = consumer.handlers();
         let busy: f64 = handlers.values().map(|it| it.busy.as_secs_f64()).sum();
+        let windows = consumer.running.iter().map(|(it, _)| it.limits.window);
+        let period = windows.max().unwrap_or_default();
         let status = |(name, report): (&str, HandlerReport)| Self {
             name: name.to_owned(),
+            period,
             counts: report.counts,
             last_message_at: consumer.last_messages.get(name).copied().flatten(),
             mean: report

@@ -9,6 +9,7 @@
 
 mod activity;
 mod alerts;
+mod audit;
 mod behind;
 mod consumers;
 mod counts;
@@ -21,6 +22,7 @@ mod handle;
 mod handlers;
 mod history;
 mod installation;
+mod leftovers;
 mod locked;
 mod lost_partitions;
 mod messages;

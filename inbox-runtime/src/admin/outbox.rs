@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use inbox_core::__internal::MAX_DESTINATION_BYTES;
 use inbox_core::Envelope;
 
+use super::audit::{MAX_NAMED, one_message, some_messages};
 use super::transaction::BATCH_PAUSE;
 use super::validate::{check_filter, check_text};
 use super::{Admin, AdminError, CanChange, Filter, Page, Progress, ReadOnly, Role};
@@ -18,6 +19,24 @@ use crate::db::{
 const BATCH_SIZE: u32 = 1000;
 
 const SUBJECT: &str = "the outbox";
+
+/// A relay moves messages through the states in this order, so a search misses none.
+const STATES: [OutboxState; 5] = {
+    use OutboxState::{Dead, Deferred, Pending, Resending, Scheduled};
+    [Scheduled, Pending, Deferred, Resending, Dead]
+};
+
+/// The filter conditions that select unsent messages.
+const UNSENT: &[&str] = &[
+    "destination",
+    "tenant",
+    "message_ids",
+    "since",
+    "until",
+    "as_of",
+    "id",
+    "limit",
+];
 
 /// A handle for managing outbox messages. Created by [`Admin::outbox`].
 ///
@@ -40,7 +59,7 @@ const SUBJECT: &str = "the outbox";
 ///     println!("{} for {}: {:?}", entry.id, entry.destination, entry.failure);
 /// }
 /// // After creating the missing queue:
-/// admin.as_operator("ada").outbox().retry_all().await?;
+/// admin.as_operator("ada").outbox().retry_all(&Filter::new()).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
@@ -70,7 +89,7 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
 
     /// Returns one page of the messages in the given state, oldest first.
     ///
-    /// The filter supports `since`, `until`, `after` and `limit`.
+    /// The filter supports `destination`, `tenant`, `message_ids`, `since`, `until`, `as_of`, `id`, `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -80,11 +99,7 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
         state: OutboxState,
         filter: &Filter,
     ) -> Result<Page<OutboxEntry>, AdminError> {
-        check_filter(
-            filter,
-            "listing the outbox",
-            &[&["since", "until", "after", "limit"]],
-        )?;
+        check_filter(filter, "listing the outbox", &[UNSENT, &["after"]])?;
         let reading = self.admin.read(|conn, statements| {
             Box::pin(async move {
                 OutboxRows::<Db>::new(conn, *statements)
@@ -105,6 +120,26 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     pub async fn get(&self, id: impl Into<OutboxId>) -> Result<Option<Envelope>, AdminError> {
         let OutboxId(id) = id.into();
         self.read(move |rows| Box::pin(rows.message(id))).await
+    }
+
+    /// Counts the dead letters that [`retry_all`](Self::retry_all) would retry.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the filter is unsupported or a query fails.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
+    /// # use inbox_runtime::InboxDatabase;
+    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
+    /// let count = admin.outbox().count_dead(&Filter::new().destination("charges")).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn count_dead(&self, filter: &Filter) -> Result<u64, AdminError> {
+        check_filter(filter, "counting the outbox's dead letters", &[UNSENT])?;
+        Ok(self.ids(OutboxState::Dead, filter).await?.len() as u64)
     }
 
     /// Counts the unsent messages for a destination, which [`redirect`](Self::redirect) would change.
@@ -138,30 +173,39 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
                 _ => Ok(()),
             }
         };
-        let action = format!("retry outbox message {id}");
+        let action = format!("retry outbox message {id}{}", self.named(id).await);
         self.admin
             .audited(action, work, |()| "due now".to_owned())
             .await
     }
 
-    /// [Retries](Self::retry) all dead letters in the outbox, and returns how many there were.
+    /// [Retries](Self::retry) the matching dead letters in the outbox, and returns how many there were.
+    ///
+    /// The filter supports the conditions of [`list`](Self::list), except `after`. With a `limit`, only the oldest
+    /// messages are retried.
     ///
     /// # Errors
     ///
-    /// Returns an error if a statement fails.
+    /// Returns an error if the filter is unsupported or a statement fails.
     ///
     /// # Cancel safety
     ///
     /// If you drop the future, the messages that were already changed stay due. Call it again to retry the rest.
-    pub async fn retry_all(&self) -> Result<u64, AdminError>
+    pub async fn retry_all(&self, filter: &Filter) -> Result<u64, AdminError>
     where
         R: CanChange,
     {
+        check_filter(filter, "retrying the outbox's dead letters", &[UNSENT])?;
+        let limit = filter.limit.unwrap_or(u32::MAX).min(MAX_NAMED + 1);
+        let first = self
+            .list(OutboxState::Dead, &filter.clone().limit(limit))
+            .await?;
+        let first = some_messages(first.entries.iter().map(|it| &*it.message_id));
+        let action = format!("retry dead letters in the outbox ({filter}){first}");
         let work = async {
-            self.retry_ids(&self.ids(OutboxState::Dead, None).await?)
+            self.retry_ids(&self.ids(OutboxState::Dead, filter).await?)
                 .await
         };
-        let action = "retry all dead letters in the outbox".to_owned();
         self.admin
             .audited(action, work, |count| format!("{count} due now"))
             .await
@@ -230,7 +274,7 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
                 .then_some(())
                 .ok_or(AdminError::NotInOutbox { id, wanted })
         };
-        let action = format!("discard outbox message {id}");
+        let action = format!("discard outbox message {id}{}", self.named(id).await);
         self.admin
             .audited(action, work, |()| "discarded".to_owned())
             .await
@@ -242,7 +286,7 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     ///
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn count_sent(&self, filter: &Filter) -> Result<ResendReport, AdminError> {
-        let supported = ["destination", "tenant", "since", "until"];
+        let supported = ["destination", "tenant", "since", "until", "as_of"];
         check_filter(filter, "resending messages", &[&supported])?;
         let reading = self.admin.read(|conn, statements| {
             Box::pin(async move {
@@ -260,8 +304,8 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     /// [no claims for them](crate::guide::sources#moving-a-source-back), or uses a broker's id.** Follow the
     /// [runbook](crate::guide::restoring#resending-messages).
     ///
-    /// The filter supports `destination`, `tenant`, `since` and `until`. An empty one selects every retained message.
-    /// A message that was resent before belongs to every period from its first sending to its last.
+    /// The filter supports `destination`, `tenant`, `since`, `until` and `as_of`. An empty one selects every retained
+    /// message. A message that was resent before belongs to every period from its first sending to its last.
     ///
     /// Returns when the messages are queued, and calls `progress` after each batch. Relays then send them alongside
     /// new messages, and [`OutboxSize::resending`] counts those that are left.
@@ -346,9 +390,10 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
         R: CanChange,
     {
         let work = async {
-            let mut canceled = 0;
+            let (mut canceled, filter) = (0, destination.into_iter());
+            let filter = &filter.fold(Filter::new(), Filter::destination);
             for state in [OutboxState::Resending, OutboxState::Dead] {
-                let ids = self.ids(state, destination).await?;
+                let ids = self.ids(state, filter).await?;
                 for ids in ids.chunks(BATCH_SIZE as usize) {
                     let writing = self.admin.write(SUBJECT, move |session, _| {
                         Box::pin(async move { session.outbox().cancel_resends(ids).await })
@@ -484,31 +529,36 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
 
     /// Returns the ids of the unsent messages for a destination, oldest first.
     async fn unsent_ids(&self, destination: &str) -> Result<Vec<i64>, AdminError> {
-        use OutboxState::{Dead, Deferred, Pending, Resending, Scheduled};
-        let mut ids = BTreeSet::new();
-        // A relay moves messages through the states in this order, so none is missed.
-        for state in [Scheduled, Pending, Deferred, Resending, Dead] {
-            ids.extend(self.ids(state, Some(destination)).await?);
+        let (mut ids, filter) = (BTreeSet::new(), Filter::new().destination(destination));
+        for state in STATES {
+            ids.extend(self.ids(state, &filter).await?);
         }
         Ok(Vec::from_iter(ids))
     }
 
-    async fn ids(
-        &self,
-        state: OutboxState,
-        destination: Option<&str>,
-    ) -> Result<Vec<i64>, AdminError> {
+    /// Returns the ids of the matching messages, oldest first. It has no limit unless the filter has.
+    async fn ids(&self, state: OutboxState, filter: &Filter) -> Result<Vec<i64>, AdminError> {
+        let limit = filter.limit.map_or(usize::MAX, |it| it as usize);
         let (mut next, mut ids) = (Some(0), Vec::new());
-        while let Some(after) = next {
-            let page = self
-                .list(state, &Filter::new().after(after).limit(BATCH_SIZE))
-                .await?;
-            let matches =
-                |entry: &&OutboxEntry| destination.is_none_or(|name| entry.destination == name);
-            ids.extend(page.entries.iter().filter(matches).map(|entry| entry.id.0));
+        while let Some(after) = next.filter(|_| ids.len() < limit) {
+            let batch = filter.clone().after(after).limit(BATCH_SIZE);
+            let page = self.list(state, &batch).await?;
+            ids.extend(page.entries.iter().map(|entry| entry.id.0));
             next = page.next;
         }
+        ids.truncate(limit);
         Ok(ids)
+    }
+
+    /// Names a message for the audit log. The action itself reports a row that cannot be read.
+    async fn named(&self, id: i64) -> String {
+        for state in STATES {
+            let page = self.list(state, &Filter::new().id(id)).await;
+            if let Some(it) = page.iter().flat_map(|it| &it.entries).next() {
+                return one_message(None, Some(&it.message_id), it.tenant.as_deref());
+            }
+        }
+        String::new()
     }
 
     async fn read<T: Send>(

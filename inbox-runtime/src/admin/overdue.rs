@@ -8,7 +8,7 @@ use crate::db::{BlockingSession, ConsumerRow, InboxDatabase, WaitingDetails, Wai
 use crate::observe::{Alert, AlertDetail, AlertKind};
 use crate::reports::documents::ProcessReport;
 use crate::reports::verdict::{Facts, Overdue};
-use crate::wording::{excerpt, shell_word, span};
+use crate::wording::{excerpt, quoted, shell_word, span};
 
 /// The age at which a transaction's snapshot is worth naming, unless a consumer's threshold is lower.
 const OLD_SNAPSHOT: Duration = Duration::from_mins(1);
@@ -92,7 +92,7 @@ impl fmt::Display for BlockingSession {
             None => f.write_str("a prepared transaction")?,
         }
         if let Some(name) = &self.application {
-            write!(f, " (application {name:?})")?;
+            write!(f, " (application {})", quoted(name))?;
         }
         f.write_str(match self.holds_lock {
             true => " holds a lock that the inbox waits for",
@@ -150,8 +150,8 @@ fn consumer_of(alert: &Alert) -> &str {
 }
 
 fn identify(id: Option<&str>, tenant: Option<&str>, handler: Option<&str>) -> String {
-    let mut text = id.map_or("no id yet".to_owned(), |id| format!("id {id:?}"));
-    text.extend(tenant.map(|it| format!(", tenant {it:?}")));
+    let mut text = id.map_or("no id yet".to_owned(), |id| format!("id {}", quoted(id)));
+    text.extend(tenant.map(|it| format!(", tenant {}", quoted(it))));
     text.extend(handler.map(|it| format!(", handler {it}")));
     text
 }
@@ -184,7 +184,8 @@ fn unmatched(
     let mut types = own.iter().flat_map(|it| &it.types);
     let what = format!(
         "no running handler of `{consumer}` takes its waiting messages from the source `{source}` with the type \
-         {type_name:?}"
+         {}",
+        quoted(type_name)
     );
     if own.is_empty() {
         let remedy = format!(
@@ -195,7 +196,7 @@ fn unmatched(
     }
     // The messages of the source's other types must stay where they are.
     let of_type = match types.any(|(of, _)| of == source) {
-        true => format!(" --type {}", shell_word(type_name)),
+        true => format!(" --type={}", shell_word(type_name)),
         false => String::new(),
     };
     let change = match (of_type.is_empty(), is_local) {

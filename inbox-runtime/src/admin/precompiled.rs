@@ -35,7 +35,7 @@ async fn read_all<Db: InboxDatabase>(
     entry: &DeadLetterEntry,
 ) -> Result<(), AdminError> {
     let (filter, text, id) = (&Filter::new(), "", 0_i64);
-    admin.audit_log(0).await?;
+    admin.audit_log(filter).await?;
     admin.consumers().await?;
     admin.count_erasable(filter).await?;
     admin.count_expired(filter).await?;
@@ -105,7 +105,7 @@ async fn change_all<Db: InboxDatabase>(
 
     let messages = admin.messages();
     messages.dead_letter(id).await?;
-    messages.dead_letter_all(text, None, drop).await?;
+    messages.dead_letter_all(filter, drop).await?;
     messages.reassign(change).await?;
     messages.rerun(filter, request, drop).await?;
     messages.resume(id).await?;
@@ -121,6 +121,6 @@ async fn change_all<Db: InboxDatabase>(
     outbox.reset_durability().await?;
     outbox.reset_retention().await?;
     outbox.retry(id).await?;
-    outbox.retry_all().await?;
+    outbox.retry_all(filter).await?;
     Ok(())
 }

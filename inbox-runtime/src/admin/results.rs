@@ -1,6 +1,8 @@
 //! Result types that several `Admin` methods share.
 
+use std::collections::HashSet;
 use std::fmt;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use super::AdminError;
@@ -93,6 +95,19 @@ pub struct BulkReport {
     pub skipped: u64,
     /// The id and the error of each dead letter that could not be changed.
     pub errors: Vec<(DeadLetterId, AdminError)>,
+}
+
+impl BulkReport {
+    /// Returns the counts, and the first error of each kind. The audit log keeps this after the caller has gone.
+    pub(super) fn with_reasons(&self) -> String {
+        let (mut text, mut kinds) = (self.to_string(), HashSet::new());
+        for (_, error) in &self.errors {
+            if kinds.insert(discriminant(error)) {
+                text += &format!(". For example, {error}");
+            }
+        }
+        text
+    }
 }
 
 impl fmt::Display for BulkReport {

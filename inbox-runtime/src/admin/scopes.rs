@@ -1,4 +1,5 @@
-//! Lets an operator name a message by the id that its sender knows, which lacks the scope of its source.
+//! Lets an operator name a message by the id that its sender knows, which lacks the scope of its source, and may
+//! have been copied with spaces around it.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Equal ids in two scopes are different messages, so an action must never take one for both.
     pub(super) async fn resolve_ids(&self, filter: &Filter) -> Result<Filter, AdminError> {
         let scopes = self.scopes(filter).await?;
-        if scopes.is_empty() {
+        if scopes.is_empty() && filter.unresolved_ids().all(|id| id.trim() == id) {
             return Ok(filter.clone());
         }
         let candidates = Vec::from_iter(filter.unresolved_ids().flat_map(|id| forms(id, &scopes)));
@@ -60,8 +61,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     }
 }
 
-/// Returns the id as it is, and in each scope.
+/// Returns the id as it is and without surrounding spaces, and both in each scope.
 fn forms(id: &str, scopes: &BTreeSet<String>) -> Vec<String> {
-    let scoped = scopes.iter().map(|scope| format!("{scope}/{id}"));
-    scoped.chain([id.to_owned()]).collect()
+    let in_scopes = |id: &str| {
+        let scoped = scopes.iter().map(|scope| format!("{scope}/{id}"));
+        Vec::from_iter(scoped.chain([id.to_owned()]))
+    };
+    let ids = BTreeSet::from([id, id.trim()]);
+    ids.into_iter().flat_map(in_scopes).collect()
 }

@@ -16,12 +16,20 @@ pub(super) fn check_filter(
             condition,
             operation,
         }),
-        None if filter.is_period_inverted() => Err(AdminError::InvalidText {
-            what: "filter",
-            text: filter.to_string(),
-            problem: "`since` is later than `until`; swap them".to_owned(),
-        }),
+        None if filter.is_period_inverted() => Err(invalid_filter(
+            filter,
+            "`since` is later than `until`; swap them",
+        )),
         None => Ok(()),
+    }
+}
+
+pub(super) fn invalid_filter(filter: &Filter, problem: &str) -> AdminError {
+    AdminError::InvalidText {
+        what: "filter",
+        // The error quotes this text.
+        text: filter.to_string().replace('"', "'"),
+        problem: problem.to_owned(),
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use inbox_core::__internal::StoredId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -34,6 +35,12 @@ pub struct LastError {
     pub at: SystemTime,
     /// The error and its causes, truncated after 500 bytes. It can quote a message, so escape it for display.
     pub text: String,
+    /// The id of the message that failed. `None` if that is unknown, or if several messages failed together.
+    #[serde(default)]
+    pub message_id: Option<String>,
+    /// That message's tenant, if it has one.
+    #[serde(default)]
+    pub tenant: Option<String>,
 }
 
 /// A consumer's totals since the inbox was built. The difference between two snapshots describes a period.
@@ -132,11 +139,13 @@ impl ActivityTracker {
         millis.unwrap_or_default().wrapping_mul(MILLISECOND)
     }
 
-    pub(crate) fn record_error(&self, text: &str) {
+    pub(crate) fn record_error(&self, text: &str, message: Option<StoredId<'_>>) {
         // Every report repeats it, so it is shorter than the text of a dead letter.
         let error = LastError {
             at: SystemTime::now(),
             text: excerpt(text),
+            message_id: message.map(|it| it.id().to_owned()),
+            tenant: message.and_then(StoredId::tenant).map(str::to_owned),
         };
         let last = self.last_error.lock();
         *last.unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), error));
@@ -189,7 +198,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_last_error_is_truncated_and_expires() {
         let handler = ActivityTracker::new();
-        handler.record_error(&"€".repeat(1_000));
+        handler.record_error(&"€".repeat(1_000), None);
         assert_eq!(handler.last_error().unwrap().text, "€".repeat(166) + "...");
         advance(ERROR_LIFETIME).await;
         assert_eq!(handler.last_error(), None);

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use inbox_core::__internal::StoredId;
 use tokio::time::Instant;
 
 use super::activity::ActivityTracker;
@@ -242,8 +243,13 @@ impl Counters {
     }
 
     /// Records why a message was dead-lettered.
-    pub(crate) fn record_dead_letter(&self, reason: DeadLetterReason, error: &str) {
-        self.activity.record_error(error);
+    pub(crate) fn record_dead_letter(
+        &self,
+        reason: DeadLetterReason,
+        error: &str,
+        id: Option<StoredId<'_>>,
+    ) {
+        self.activity.record_error(error, id);
         match reason {
             // A taken id says nothing about the handler. The alert for dead letters reports these.
             DeadLetterReason::Collision => return self.count(Event::Collision),

@@ -51,7 +51,7 @@ impl Unstored {
         let Some((reason, failure)) = self.dead_letter else {
             return counters.count(Event::Duplicate);
         };
-        counters.record_dead_letter(reason, failure.as_str());
+        counters.record_dead_letter(reason, failure.as_str(), None);
         counters.count(Event::DeadLetter);
     }
 }

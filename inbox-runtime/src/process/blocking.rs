@@ -61,7 +61,10 @@ pub(super) async fn count_if_lost<Db: InboxDatabase>(
     let attempts = statement(COUNTING, recording).await?;
     conn.commit(session).await?;
     message.history.has_open_start = false;
-    handler.counters.activity.record_error(FAILURE);
+    handler
+        .counters
+        .activity
+        .record_error(FAILURE, Some(key.message_id));
     handler.counters.count_failure(attempts, None);
     log_limited!(
         error,

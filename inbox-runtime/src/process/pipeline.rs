@@ -108,7 +108,9 @@ pub(crate) async fn process<Db: InboxDatabase>(
                 error = error_type::of_failure(failure);
             }
             if let Some(text) = abort.error() {
-                group.handler.counters.activity.record_error(text.as_str());
+                let only = group.members.first().filter(|_| group.members.len() == 1);
+                let activity = &group.handler.counters.activity;
+                activity.record_error(text.as_str(), only.map(|it| it.id.stored()));
             }
             // Recovery can take long, and other workers could run the next group meanwhile.
             conn.claimed_ahead = None;

@@ -52,7 +52,7 @@ pub(crate) fn not_stored(message: &Message<'_>, what: &str, error: &sqlx::Error)
     tracing::error_span!("inbox.store", source = message.source, message_id, bytes)
         .in_scope(|| alerts.report_fault(AlertKind::NotStored, &what, &sized));
     message.counters.count(Event::NotStored);
-    message.counters.activity.record_error(error.as_str());
+    message.counters.activity.record_error(error.as_str(), None);
     Retry::INFRASTRUCTURE
 }
 

@@ -8,7 +8,7 @@ use inbox_runtime::config::parse_duration;
 use inbox_runtime::schema::Tables;
 
 use crate::moment::Moment;
-use crate::queries::{OUTBOX_STATES, waiting_state};
+use crate::queries::{OUTBOX_STATES, paged, waiting_state};
 
 /// Inspects and repairs an inbox through its database. Start with `inbox status`.
 #[derive(Debug, Parser)]
@@ -17,7 +17,7 @@ use crate::queries::{OUTBOX_STATES, waiting_state};
     version,
     after_help = "Exit status:\n  \
         0  Success\n  \
-        1  Something needs attention, a bulk action partly failed, or a change was not confirmed\n  \
+        1  Something needs attention, an action was only partly done, or a change was not confirmed\n  \
         2  The command failed"
 )]
 pub(super) struct Arguments {
@@ -115,7 +115,7 @@ pub(super) enum CliCommand {
     /// List and rerun processed messages (stored mode only)
     #[command(subcommand)]
     Processed(Processed),
-    /// List, retry, redirect and discard unsent outbox messages, accept a moved broker, and reset retention
+    /// Inspect, retry, redirect and discard unsent outbox messages, accept a moved broker, and reset retention
     #[command(subcommand)]
     Outbox(Outbox),
     /// Move a consumer to partitioned claims, and create partitions (PostgreSQL only)
@@ -219,11 +219,8 @@ pub(super) enum DeadLetters {
         /// List replayed dead letters instead of open ones
         #[arg(long)]
         replayed: bool,
-        /// Continue the list after this id
-        #[arg(long, value_name = "ID")]
-        after: Option<i64>,
         #[command(flatten)]
-        limit: Limit,
+        page: Paging,
     },
     /// Group open dead letters by consumer, reason and error, largest group first
     Causes {
@@ -277,12 +274,13 @@ pub(super) struct Target {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Waiting {
-    /// List waiting messages: those that block their ordering keys, then new ones and retries by due time
+    /// List waiting messages: those that block their ordering keys, then new ones and retries by due time. With --after, list
+    /// them by id
     List {
         #[command(flatten)]
         filter: WaitingFilter,
         #[command(flatten)]
-        limit: Limit,
+        page: Paging,
     },
     /// Show a waiting message's state, last error, headers and payload
     Show {
@@ -337,7 +335,7 @@ pub(super) enum Blocked {
         #[command(flatten)]
         filter: KeyFilter,
         #[command(flatten)]
-        limit: Limit,
+        page: Paging,
     },
     /// Retry dead heads, and then run the messages that they were blocking
     Resume(Ids),
@@ -374,17 +372,27 @@ pub(super) enum Outbox {
         /// Filter by state
         #[arg(long, value_parser = OUTBOX_STATES.map(|(name, _)| name))]
         state: Option<String>,
-        /// Select messages written at or after this time, such as 1h (ago) or 2026-12-24T02:00Z
-        #[arg(long, value_name = "TIME")]
-        since: Option<Moment>,
-        /// Select messages written before this time
-        #[arg(long, value_name = "TIME")]
-        until: Option<Moment>,
         #[command(flatten)]
-        limit: Limit,
+        filter: OutboxFilter,
+        #[command(flatten)]
+        page: Paging,
+    },
+    /// Show an unsent message's due time, last error, headers and payload
+    Show {
+        /// The id of the entry, as shown by `list`
+        id: i64,
     },
     /// Retry dead or scheduled messages now, or all dead letters
-    Retry(IdsOrAll),
+    Retry {
+        /// The ids of the entries, as shown by `list`
+        #[arg(value_name = "ID", required_unless_present = "all", conflicts_with_all = ["all", "OutboxFilter"])]
+        ids: Vec<i64>,
+        /// Select all dead letters that match the filters
+        #[arg(long)]
+        all: bool,
+        #[command(flatten)]
+        filter: OutboxFilter,
+    },
     /// Correct a misspelled destination of unsent messages, keeping their ids and order
     Redirect { from: String, to: String },
     /// Delete unsent messages, which unblocks later messages with the same key
@@ -411,7 +419,7 @@ pub(super) struct IdsOrAll {
     /// The ids of the entries, as shown by `list`
     #[arg(value_name = "ID")]
     pub(super) ids: Vec<i64>,
-    /// Retry all messages (in the outbox, all dead letters)
+    /// Select all delayed messages that match the filters
     #[arg(long)]
     pub(super) all: bool,
 }
@@ -428,6 +436,21 @@ pub(super) struct Limit {
     /// The maximum number of entries to list
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(super) limit: u32,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Paging {
+    /// Continue the list after this id
+    #[arg(long, value_name = "ID")]
+    pub(super) after: Option<i64>,
+    #[command(flatten)]
+    pub(super) size: Limit,
+}
+
+impl Paging {
+    pub(super) fn of(&self, filter: Filter) -> Filter {
+        paged(filter, self.after, self.size.limit)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -507,6 +530,12 @@ pub(super) struct DeadLetterFilter {
 pub(super) struct KeyFilter {
     #[command(flatten)]
     messages: MessageFilter,
+    /// Filter by source
+    #[arg(long)]
+    source: Option<String>,
+    /// Filter by message type
+    #[arg(long = "type", value_name = "TYPE")]
+    message_type: Option<String>,
     /// Filter by ordering key
     #[arg(long, allow_hyphen_values = true)]
     key: Option<String>,
@@ -528,6 +557,36 @@ pub(super) struct ProcessedFilter {
     /// Filter by message type
     #[arg(long = "type", value_name = "TYPE")]
     message_type: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct OutboxFilter {
+    /// Filter by destination
+    #[arg(long)]
+    destination: Option<String>,
+    /// Filter by tenant
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Filter by message id (can be repeated)
+    #[arg(long, allow_hyphen_values = true)]
+    message_id: Vec<String>,
+    /// Select messages written at or after this time, such as 1h (ago) or 2026-12-24T02:00Z
+    #[arg(long, value_name = "TIME")]
+    since: Option<Moment>,
+    /// Select messages written before this time
+    #[arg(long, value_name = "TIME")]
+    until: Option<Moment>,
+}
+
+impl OutboxFilter {
+    pub(super) fn build(self, now: SystemTime) -> Filter {
+        let filter = message_filter(None, self.tenant, None, self.message_id);
+        let filter = self
+            .destination
+            .into_iter()
+            .fold(filter, Filter::destination);
+        in_period(filter, self.since, self.until, now)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -587,6 +646,11 @@ impl DeadLetterFilter {
 impl KeyFilter {
     pub(super) fn build(self, now: SystemTime) -> Filter {
         let filter = self.messages.build(now);
+        let filter = self.source.into_iter().fold(filter, Filter::source);
+        let filter = self
+            .message_type
+            .into_iter()
+            .fold(filter, Filter::message_type);
         self.key.into_iter().fold(filter, Filter::ordering_key)
     }
 }
@@ -608,7 +672,7 @@ impl ProcessedFilter {
     }
 }
 
-pub(super) fn in_period(
+fn in_period(
     mut filter: Filter,
     since: Option<Moment>,
     until: Option<Moment>,

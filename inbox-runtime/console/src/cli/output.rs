@@ -53,6 +53,18 @@ impl Output {
         self.print(&list(table, terminal_width()));
     }
 
+    /// Says after which id a list continues.
+    pub(super) fn next_page(&mut self, next: Option<i64>) {
+        self.value("next", next);
+        match next {
+            Some(0) => {
+                self.print("There may be more. To page through all of them by id, add --after 0.")
+            }
+            Some(id) => self.print(&format!("For the next page, add --after {id}.")),
+            None => {}
+        }
+    }
+
     /// Adds `entry` to the JSON output, or prints its table.
     pub(super) fn record(&mut self, key: &str, entry: impl Serialize, table: &Table) {
         self.value(key, entry);

@@ -1,6 +1,7 @@
 //! Runs each command. `Ok(false)` means that something needs attention, failed or was not confirmed.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -17,7 +18,7 @@ use tokio::net::TcpListener;
 
 use super::arguments::{
     Blocked, CliCommand, Consumers, DeadLetters, Ids, Options, Outbox, Partitions, Processed,
-    Waiting, in_period,
+    Waiting,
 };
 use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
@@ -25,7 +26,7 @@ use super::url::check_parameters;
 use super::watch::watch;
 use crate::action::Action;
 use crate::dashboard::{Access, Dashboard, random_token};
-use crate::queries::{check_consumer, unsent};
+use crate::queries::{self, check_consumer, unsent, unsent_message};
 use crate::rows::RowAction;
 use crate::table::Cell;
 use crate::{format, found, tables};
@@ -167,17 +168,12 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             CliCommand::DeadLetters(DeadLetters::List {
                 filter,
                 replayed,
-                after,
-                limit,
+                page,
             }) => {
-                let mut filter = filter.build(now);
-                if let Some(after) = after {
-                    filter = filter.after(after);
-                }
+                let mut filter = page.of(filter.build(now));
                 if replayed {
                     filter = filter.state(DeadLetterState::Replayed);
                 }
-                let filter = filter.limit(limit.limit);
                 let page = admin.dead_letters().list(&filter).await?;
                 check_consumer(admin, &filter, page.entries.len()).await?;
                 output.list(
@@ -185,10 +181,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                     &page.entries,
                     &tables::dead_letters(&page.entries),
                 );
-                output.value("next", page.next);
-                if let Some(next) = page.next {
-                    output.print(&format!("For the next page, add --after {next}."));
-                }
+                output.next_page(page.next);
                 if let Some(first) = page.entries.first() {
                     output.print(&format!(
                         "For details, run `inbox dead-letters show {}`.",
@@ -217,21 +210,25 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 output.print(tables::why_waiting(&message.entry));
                 return Ok(true);
             }
-            CliCommand::Waiting(Waiting::List { filter, limit }) => {
-                let filter = filter.build(now).limit(limit.limit);
-                let waiting = admin.messages().waiting(&filter).await?;
+            CliCommand::Waiting(Waiting::List { filter, page }) => {
+                let filter = filter.build(now);
+                let (waiting, next) =
+                    queries::waiting(admin, &filter, page.after, page.size.limit).await?;
                 check_consumer(admin, &filter, waiting.len()).await?;
                 output.list("waiting", &waiting, &tables::waiting(&waiting));
+                output.next_page(next);
                 if !waiting.is_empty() {
                     output.print("Pass an ID to `inbox waiting show`, `retry` or `dead-letter`.");
                 }
                 return Ok(true);
             }
-            CliCommand::Blocked(Blocked::List { filter, limit }) => {
-                let filter = filter.build(now).limit(limit.limit);
-                let blocked = admin.messages().blocked(&filter).await?.entries;
+            CliCommand::Blocked(Blocked::List { filter, page }) => {
+                let filter = page.of(filter.build(now));
+                let page = admin.messages().blocked(&filter).await?;
+                let blocked = page.entries;
                 check_consumer(admin, &filter, blocked.len()).await?;
                 output.list("blocked", &blocked, &tables::blocked(&blocked));
+                output.next_page(page.next);
                 if blocked.iter().any(|key| !key.is_retrying) {
                     output.print("For a dead head, run `inbox blocked resume HEAD` or `inbox blocked skip HEAD`.");
                 }
@@ -248,14 +245,32 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 return Ok(true);
             }
             CliCommand::Outbox(Outbox::List {
-                state: only,
-                since,
-                until,
-                limit,
+                state,
+                filter,
+                page,
             }) => {
-                let filter = in_period(Filter::new(), since, until, now).limit(limit.limit);
-                let unsent = unsent(admin, only.as_deref(), &filter).await?;
-                output.list("outbox", &unsent, &tables::outbox(&unsent));
+                let page = unsent(admin, state.as_deref(), &page.of(filter.build(now))).await?;
+                output.list("outbox", &page.entries, &tables::outbox(&page.entries));
+                output.value("next", BTreeMap::from_iter(page.next.iter().copied()));
+                for (state, id) in page.next {
+                    output.print(&format!("For more, add --state {state} --after {id}."));
+                }
+                if let Some(first) = page.entries.first() {
+                    output.print(&format!(
+                        "For details, run `inbox outbox show {}`.",
+                        first.entry.id
+                    ));
+                }
+                return Ok(true);
+            }
+            CliCommand::Outbox(Outbox::Show { id }) => {
+                let (message, envelope) = unsent_message(admin, id).await?;
+                output.record(
+                    "message",
+                    &message,
+                    &tables::outbox_message(&message, &envelope),
+                );
+                print_content(output, &envelope, message.entry.failure.as_deref());
                 return Ok(true);
             }
             CliCommand::Consumers(Consumers::List) => {
@@ -288,8 +303,8 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 forget,
                 discarded,
             }) => match target.all {
-                false if forget => Action::rows(RowAction::Forget, target.ids),
-                false => Action::rows(RowAction::Discard, target.ids),
+                false if forget => Action::rows(RowAction::Forget { as_of: None }, target.ids),
+                false => Action::rows(RowAction::Discard { as_of: None }, target.ids),
                 true if discarded => {
                     Action::ForgetAll(target.filter.build(now).state(DeadLetterState::Discarded))
                 }
@@ -305,10 +320,12 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 consumer,
                 message_type,
             }) => match consumer {
-                Some(consumer) => Action::DeadLetterAll {
-                    consumer,
-                    message_type,
-                },
+                Some(consumer) => {
+                    let filter = Filter::new().consumer(consumer);
+                    Action::DeadLetterAll(
+                        message_type.into_iter().fold(filter, Filter::message_type),
+                    )
+                }
                 None => Action::rows(RowAction::DeadLetter, ids),
             },
             CliCommand::Waiting(Waiting::Reassign {
@@ -338,9 +355,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 id: rerun_id,
                 reason,
             },
-            CliCommand::Outbox(Outbox::Retry(target)) => match target.all {
-                true => Action::RetryAllOutbox,
-                false => Action::rows(RowAction::RetryOutbox, target.ids),
+            CliCommand::Outbox(Outbox::Retry { ids, all, filter }) => match all {
+                true => Action::RetryAllOutbox(filter.build(now)),
+                false => Action::rows(RowAction::RetryOutbox, ids),
             },
             CliCommand::Outbox(Outbox::Redirect { from, to }) => {
                 Action::RedirectOutbox { from, to }
@@ -417,20 +434,32 @@ impl<Db: InboxDatabase> Run<'_, Db> {
     }
 
     async fn erase(&mut self, filter: Filter) -> CommandResult {
-        // Success would suggest that the data is gone, although the id may only be misspelled.
-        if self.admin.find(&filter.clone().limit(1)).await?.is_empty() {
-            return self.find(filter, 1).await;
+        let result = match self.admin.find(&filter.clone().limit(1)).await?.is_empty() {
+            false => self.perform(Action::Erase(filter)).await,
+            // Success would suggest that the data is gone, although the id may only be misspelled.
+            true => match self.admin.count_erasable(&filter).await {
+                Ok(_) => self.find(filter, 1).await,
+                Err(error) => Err(error.into()),
+            },
+        };
+        let output = &mut *self.output;
+        match result.as_ref().err().and_then(|it| it.downcast_ref()) {
+            Some(error @ AdminError::Unfinished { records }) => {
+                output.list(
+                    "unfinished",
+                    records,
+                    &found::records("Unfinished", records),
+                );
+                output.print(&format!("Stopped: {error}."));
+            }
+            Some(AdminError::PartlyErased { erased, left }) => {
+                output.value("changed", erased);
+                output.value("left", left);
+                output.print(&found::leftovers(*erased, left).join("\n"));
+            }
+            _ => return result,
         }
-        let result = self.perform(Action::Erase(filter)).await;
-        if let Err(error) = &result
-            && let Some(AdminError::Unfinished { records }) = error.downcast_ref()
-        {
-            let table = found::records("Unfinished", records);
-            self.output.list("unfinished", records, &table);
-            self.output.print(&format!("Stopped: {error}."));
-            return Ok(false);
-        }
-        result
+        Ok(false)
     }
 
     async fn size(&mut self) -> CommandResult {
@@ -518,7 +547,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             return Err(AdminError::NoConsumer.into());
         }
         let (admin, output) = (&self.admin, &mut *self.output);
-        let (by, action) = (
+        let (by, mut action) = (
             operator_name(self.options)?,
             action.limit_to(admin.now().await?),
         );
@@ -534,6 +563,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             {
                 return Ok(false);
             }
+            action.limit_count(confirmation.count);
             output.print(&format!(
                 "Running as {by}: {}.",
                 format::line(&confirmation.text)

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::output::{Output, grid, list, record, terminal_width};
 use crate::format::{self, line};
-use crate::queries::{has_open_breaker, narrowed, record_of, status_of};
+use crate::queries::{has_open_breaker, latest_changes, narrowed, record_of, status_of};
 use crate::table::Cell::{self, Number, Rate, Time};
 use crate::table::Table;
 use crate::tables;
@@ -33,7 +33,7 @@ impl Overview {
     pub(super) async fn read<Db: InboxDatabase>(admin: &Admin<Db>) -> Result<Self, AdminError> {
         Ok(Self {
             status: Box::pin(admin.status()).await?,
-            audit_log: admin.audit_log(10).await?,
+            audit_log: latest_changes(admin, 10).await?,
         })
     }
 

@@ -20,7 +20,7 @@ pub(super) fn error_page(request: &PageRequest<'_>, is_action: bool, error: Page
         let has_more = request.params.without("view").pairs().next().is_some();
         let list = match view {
             "consumer" => "consumers",
-            "dead-letters" | "causes" | "waiting" | "find" if has_more => view,
+            "dead-letters" | "causes" | "waiting" | "outbox" | "audit" | "find" if has_more => view,
             _ => "overview",
         };
         (Refresh::Manual, Some(Params::view(list)))

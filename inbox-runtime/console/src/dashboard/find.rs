@@ -60,7 +60,7 @@ fn link(record: &MessageRecord) -> Markup {
         }
         (RecordKind::Waiting(_), Some(id)) => format!("waiting&id={id}"),
         (RecordKind::Blocking, _) => "waiting".to_owned(),
-        (RecordKind::Unsent, _) => "outbox".to_owned(),
+        (RecordKind::Unsent, Some(id)) => format!("outbox&id={id}"),
         _ => return html! {},
     };
     html! { a href={ "?view=" (view) } { "Open" } }

@@ -6,7 +6,7 @@ use maud::{DOCTYPE, Markup, html};
 use super::request::PageRequest;
 use crate::format::line;
 
-const VIEWS: [(&str, &str); 8] = [
+const VIEWS: [(&str, &str); 9] = [
     ("overview", "Overview"),
     ("consumers", "Consumers"),
     ("dead-letters", "Dead letters"),
@@ -14,6 +14,7 @@ const VIEWS: [(&str, &str); 8] = [
     ("waiting", "Waiting"),
     ("outbox", "Outbox"),
     ("system", "System"),
+    ("audit", "Audit"),
     ("find", "Find"),
 ];
 

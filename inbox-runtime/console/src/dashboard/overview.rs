@@ -12,6 +12,7 @@ use super::frame::is_in_use;
 use super::request::{PageError, PageRequest, Params};
 use super::sparkline::{legend, sparkline};
 use crate::format::{counts_age, headlines, lack_of_evidence, line};
+use crate::queries::latest_changes;
 use crate::table::Cell;
 use crate::tables;
 
@@ -23,12 +24,9 @@ pub(super) async fn overview<Db: InboxDatabase>(
     request: &PageRequest<'_>,
     status: &Status,
 ) -> Result<(String, Markup), PageError> {
-    let mut changes = admin.audit_log(5).await?;
+    let mut changes = latest_changes(admin, 5).await?;
     changes.retain(|entry| entry.started_at.elapsed().unwrap_or_default() < RECENT);
-    let (consumers, charts) = (
-        tables::consumers(status),
-        Vec::from_iter(status.consumers.values()),
-    );
+    let (consumers, charts) = (tables::consumers(status), tables::by_urgency(status));
     let content = html! {
         @match (status.alerts.first(), lack_of_evidence(status)) {
             (None, None) => h1.banner.good { "Nothing needs attention" },
@@ -45,7 +43,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
         (tiles(status))
         p.note { (counts_age(status)) }
         h2 { (consumers.title) }
-        (table(&consumers, |row| sparkline(&charts[row].minutes)))
+        (table(&consumers, |row| sparkline(&charts[row].1.minutes)))
         @if !charts.is_empty() { (legend()) }
         (section_if_any(&tables::sources(status)))
         (section_if_any(&tables::ignored(status)))
@@ -116,11 +114,7 @@ fn tiles(status: &Status) -> Markup {
     }
 }
 
-pub(super) async fn system<Db: InboxDatabase>(
-    admin: &Admin<Db>,
-    request: &PageRequest<'_>,
-    mut status: Status,
-) -> Result<(String, Markup), PageError> {
+pub(super) fn system(request: &PageRequest<'_>, mut status: Status) -> (String, Markup) {
     let (consumer, source) = (request.params.get("consumer"), request.params.get("source"));
     status.processes.retain(|process| {
         consumer.is_none_or(|name| process.consumers.iter().any(|it| it == name))
@@ -132,7 +126,6 @@ pub(super) async fn system<Db: InboxDatabase>(
         ProcessState::Stopped => true,
         _ => false,
     });
-    let changes = admin.audit_log(50).await?;
     let content = html! {
         div.heading {
             h1 { "System" }
@@ -145,7 +138,6 @@ pub(super) async fn system<Db: InboxDatabase>(
         (section(&tables::processes(&status)))
         (section_if_any(&tables::unused_subscriptions(&status)))
         (section_if_any(&tables::table_stats(&status.tables)))
-        (section_if_any(&tables::audit_log(&changes)))
     };
-    Ok(("System".to_owned(), content))
+    ("System".to_owned(), content)
 }

@@ -6,11 +6,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::http::StatusCode;
 use inbox_runtime::admin::{AdminError, DeadLetterState, Filter, Status, UnknownReason};
 
+use super::started::Started;
 use crate::moment::Moment;
 use crate::queries::waiting_state;
 
 /// Query parameters, overridden by those of a form. Empty values are dropped.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Params(BTreeMap<String, String>);
 
 impl Params {
@@ -85,6 +86,7 @@ impl Params {
                 "until" => filter.until(value.parse::<Moment>().map_err(invalid)?.resolve(now)),
                 "type" => filter.message_type(value),
                 "message_id" => filter.message_ids([value]),
+                "containing" => filter.containing(value.trim()),
                 "key" => filter.ordering_key(value),
                 "state" => filter.waiting_state(waiting_state(value).map_err(|why| {
                     PageError(StatusCode::BAD_REQUEST, format!("`{name}`: {why}"))
@@ -138,6 +140,7 @@ pub(super) struct PageRequest<'a> {
     pub(super) by: Option<&'a str>,
     /// The CSRF token, or `None` for a read-only visitor.
     pub(super) token: Option<&'a str>,
+    pub(super) started: &'a Started,
 }
 
 /// The status and message of an error page.
@@ -149,6 +152,7 @@ impl From<AdminError> for PageError {
         let status = match error {
             AdminError::DeadLetterNotFound { .. }
             | AdminError::NotWaiting { .. }
+            | AdminError::NotInOutbox { .. }
             | AdminError::ConsumerNotFound { .. } => StatusCode::NOT_FOUND,
             AdminError::UnsupportedFilter { .. }
             | AdminError::InvalidText { .. }

@@ -19,6 +19,7 @@ use tokio::net::TcpListener;
 use super::error::error_page;
 use super::request::{PageError, PageRequest, Params};
 use super::security::{Token, is_loopback_host};
+use super::started::Started;
 use super::status::SharedStatus;
 use super::submit::change;
 use super::views::show;
@@ -82,6 +83,7 @@ pub struct Dashboard<Db: InboxDatabase> {
     admin: Admin<Db>,
     authorize: Box<Authorize>,
     status: SharedStatus,
+    started: Started,
 }
 
 impl<Db: InboxDatabase> Dashboard<Db> {
@@ -114,6 +116,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
             admin,
             authorize: Box::new(authorize),
             status: SharedStatus::default(),
+            started: Started::default(),
         }
     }
 
@@ -212,6 +215,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
             status: last.as_deref().filter(|_| !matches!(status, Some(Err(_)))),
             by: by.as_deref(),
             token: by.is_some().then_some(&*token.text),
+            started: &self.started,
         };
         let response = match status {
             None => self.submit(&request, body, &page_request, &token).await,
@@ -235,7 +239,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
             .by
             .ok_or_else(|| forbidden("you have read-only access"))?;
         // Take the action and its confirmation only from the form. A link on another site could set query parameters.
-        let mut form = ["token", "action", "target", "sure", "as_of"]
+        let mut form = ["token", "action", "target", "sure", "as_of", "count"]
             .iter()
             .fold(page_request.params.clone(), |form, name| form.without(name));
         form.add(&to_bytes(body, MAX_FORM_BYTES).await.unwrap_or_default());

@@ -14,6 +14,7 @@ use super::frame::{Refresh, frame};
 use super::request::{PageError, PageRequest, Params, microseconds};
 use crate::action::Action;
 use crate::format::line;
+use crate::found;
 use crate::rows::RowAction;
 
 /// How long the browser waits for an action. A slower one continues in the background.
@@ -35,20 +36,18 @@ pub(super) async fn change<Db: InboxDatabase>(
     if form.get("sure") == Some("all-consumers") {
         action.allow_all_consumers();
     }
+    if let Some(count) = form.number("count")? {
+        action.limit_count(count.unsigned_abs());
+    }
     let confirmation = match form.get("sure") {
         Some(_) => Ok(None),
         None => action.confirmation(admin).await,
     };
-    if let Err(error @ AdminError::Unfinished { records }) = &confirmation {
-        let page = frame(
-            request,
-            "Nothing was erased",
-            Refresh::Never,
-            &unfinished(error, records),
-        );
-        return Ok((StatusCode::CONFLICT, Html(page.0)).into_response());
-    }
-    if let Some(confirmation) = confirmation? {
+    let confirmation = match confirmation {
+        Ok(confirmation) => confirmation,
+        Err(error) => return failure(request, error, &back),
+    };
+    if let Some(confirmation) = confirmation {
         if confirmation.count == 0 {
             let text = format!("This would {}", confirmation.text);
             return Ok(result(request, "Nothing to do", &[text], &back).into_response());
@@ -66,7 +65,7 @@ pub(super) async fn change<Db: InboxDatabase>(
                 }
                 @for warning in &warnings { p { (with_code(warning)) } }
                 form.heading method="post" {
-                    @for (name, value) in form.with("as_of", microseconds(as_of)).pairs() {
+                    @for (name, value) in form.with("as_of", microseconds(as_of)).with("count", confirmation.count).pairs() {
                         input type="hidden" name=(name) value=(value);
                     }
                     @if action.lacks_consumer() {
@@ -82,20 +81,25 @@ pub(super) async fn change<Db: InboxDatabase>(
             Html(frame(request, "Are you sure?", Refresh::Never, &question).0).into_response(),
         );
     }
-    if matches!(
+    // Only a dead letter keeps its page after an action.
+    if !matches!(
         action,
-        Action::Rows(
-            RowAction::Discard | RowAction::Forget | RowAction::DeadLetter | RowAction::RetryNow(_),
-            _
-        )
+        Action::Rows(RowAction::Replay | RowAction::ForceReplay { .. }, _)
     ) {
         back = back.without("id");
     }
-    // Spawn a task, so that the action is not canceled if the browser disconnects.
+    let done = |time| Redirect::to(&back.with("done", microseconds(time)).link()).into_response();
     let operator = admin.as_operator(&by);
-    let running = tokio::spawn(async move { action.run(&operator, |_| ()).await });
+    let running = async move { action.run(&operator, |_| ()).await };
+    let running = match request.started.spawn(form, now, running) {
+        Ok(running) => running,
+        Err(first) => return Ok(done(first)),
+    };
     if let Ok(Ok(outcome)) = tokio::time::timeout(MAX_WAIT, running).await {
-        let outcome = outcome?;
+        let outcome = match outcome {
+            Ok(outcome) => outcome,
+            Err(error) => return failure(request, error, &back),
+        };
         if !outcome.errors.is_empty() {
             let title = match outcome.changed {
                 0 => "Nothing was changed",
@@ -106,7 +110,29 @@ pub(super) async fn change<Db: InboxDatabase>(
             return Ok((StatusCode::CONFLICT, page).into_response());
         }
     }
-    Ok(Redirect::to(&back.with("done", microseconds(now)).link()).into_response())
+    Ok(done(now))
+}
+
+/// Renders the errors that have more to show than their text.
+fn failure(
+    request: &PageRequest<'_>,
+    error: AdminError,
+    back: &Params,
+) -> Result<Response, PageError> {
+    let page = match &error {
+        AdminError::Unfinished { records } => {
+            let content = unfinished(&error, records);
+            Html(frame(request, "Nothing was erased", Refresh::Never, &content).0)
+        }
+        AdminError::PartlyErased { erased, left } => result(
+            request,
+            "Partly erased",
+            &found::leftovers(*erased, left),
+            back,
+        ),
+        _ => return Err(error.into()),
+    };
+    Ok((StatusCode::CONFLICT, page).into_response())
 }
 
 /// Renders the result of an action that did less than the operator asked for.
@@ -148,15 +174,15 @@ fn message_action(form: &Params) -> Result<Action, PageError> {
                 "discard-all" => Action::DiscardAll(form.filter()?),
                 "retry-all" => Action::RetryAllNow(form.filter()?),
                 "erase" => Action::Erase(form.filter()?),
-                "outbox-retry-all" => Action::RetryAllOutbox,
+                "outbox-retry-all" => Action::RetryAllOutbox(form.without("state").filter()?),
                 "outbox-resend" => Action::Resend(form.filter()?),
                 _ => return Err(invalid("nothing is selected; select at least one row")),
             });
         }
         "replay" => RowAction::Replay,
         "force-replay" => RowAction::ForceReplay { known_until: None },
-        "discard" => RowAction::Discard,
-        "forget" => RowAction::Forget,
+        "discard" => RowAction::Discard { as_of: None },
+        "forget" => RowAction::Forget { as_of: None },
         "retry-now" => RowAction::RetryNow(form.filter()?.into()),
         // The page's filter by state is not about the heads.
         "retry-head" => RowAction::RetryNow(Box::default()),

@@ -1,55 +1,58 @@
 //! The views of the dashboard. Each returns its title and its content.
 
 use axum::http::StatusCode;
-use inbox_runtime::admin::{
-    Admin, DeadLetterReason, Filter, ReplayCase, Status, WaitingEntry, WaitingState,
-};
+use inbox_runtime::admin::{Admin, ReplayCase, Status, WaitingEntry, WaitingState};
 use inbox_runtime::{Envelope, InboxDatabase};
 use maud::{Markup, html};
 
 use super::alerts::resolved_here;
+use super::audit::{audit_log, results};
 use super::components::{button, record, section_if_any, selectable, table, with_code};
 use super::consumer::{consumer, consumers};
 use super::find::find;
 use super::frame::{Refresh, frame};
+use super::lists::{Form, ROWS, page_of, pages};
+use super::outbox::{outbox, outbox_message};
 use super::overview::{overview, system};
-use super::request::{PageError, PageRequest, Params};
+use super::request::{PageError, PageRequest};
 use crate::format::{self, line, lines};
-use crate::queries::{Unsent, check_consumer, unsent};
-use crate::table::Cell;
+use crate::queries::{self, check_consumer};
 use crate::tables;
-
-/// The maximum number of rows in a list.
-const ROWS: u32 = 50;
 
 /// The maximum number of dead letters counted.
 const MAX_COUNT: u32 = 10_000;
 
-/// The fields of the filter forms.
-const DEAD_LETTER_FIELDS: &[&str] = &[
-    "consumer",
-    "tenant",
-    "source",
-    "reason",
-    "type",
-    "message_id",
-    "since",
-    "until",
-    "cause",
-    "replayed",
-];
-const WAITING_FIELDS: &[&str] = &[
-    "consumer",
-    "tenant",
-    "state",
-    "key",
-    "message_id",
-    "since",
-    "until",
-];
-const SENT_FIELDS: &[&str] = &["destination", "tenant", "since", "until"];
+const DEAD_LETTER_FORM: Form = Form {
+    event: "failed",
+    fields: &[
+        "consumer",
+        "tenant",
+        "source",
+        "reason",
+        "type",
+        "message_id",
+        "since",
+        "until",
+        "cause",
+        "replayed",
+    ],
+};
+const WAITING_FORM: Form = Form {
+    event: "received",
+    fields: &[
+        "consumer",
+        "tenant",
+        "source",
+        "type",
+        "state",
+        "key",
+        "message_id",
+        "since",
+        "until",
+    ],
+};
 
-type View = Result<(String, Markup), PageError>;
+pub(super) type View = Result<(String, Markup), PageError>;
 
 pub(super) async fn show<Db: InboxDatabase>(
     admin: &Admin<Db>,
@@ -59,7 +62,7 @@ pub(super) async fn show<Db: InboxDatabase>(
     let required = || status.map_err(PageError::clone);
     let (title, content) = match (request.params.get("view"), request.params.number("id")?) {
         (None | Some("overview"), _) => overview(admin, request, required()?).await?,
-        (Some("system"), _) => system(admin, request, required()?.clone()).await?,
+        (Some("system"), _) => system(request, required()?.clone()),
         (Some("dead-letters"), None) => dead_letters(admin, request).await?,
         (Some("dead-letters"), Some(id)) => dead_letter(admin, request, id).await?,
         (Some("causes"), _) => causes(admin, request).await?,
@@ -68,7 +71,9 @@ pub(super) async fn show<Db: InboxDatabase>(
         (Some("consumers"), _) => consumers(admin, status.ok()).await?,
         (Some("consumer"), _) => Box::pin(consumer(admin, request, status.ok())).await?,
         (Some("find"), _) => find(admin, request).await?,
-        (Some("outbox"), _) => outbox(admin, request).await?,
+        (Some("outbox"), None) => outbox(admin, request).await?,
+        (Some("outbox"), Some(id)) => outbox_message(admin, request, id).await?,
+        (Some("audit"), _) => audit_log(admin, request).await?,
         _ => {
             return Err(PageError(
                 StatusCode::NOT_FOUND,
@@ -76,33 +81,24 @@ pub(super) async fn show<Db: InboxDatabase>(
             ));
         }
     };
-    // The URL has only the time of the action, so that a link cannot make the page show arbitrary text.
-    let mut done = Vec::new();
-    if let Some(time) = request.params.time("done")? {
-        done = admin.audit_log(ROWS).await?;
-        done.retain(|entry| entry.started_at >= time && Some(&*entry.by) == request.by);
-    }
+    let done = results(admin, request).await?;
     // The overview and a consumer's page place their alerts themselves.
     let is_list = !matches!(request.params.get("view"), None | Some("consumer"))
         && request.params.get("id").is_none();
     let content = html! {
-        @if !done.is_empty() {
-            div.banner role="status" {
-                @for entry in &done {
-                    div { "Asked to " (line(&entry.action)) ": " (line(entry.result.as_deref().unwrap_or("still running"))) "." }
-                }
-            }
-        }
+        (done)
         @match status {
             Ok(status) => { @if is_list { (resolved_here(request, status)) } }
             Err(error) => p.banner.bad role="alert" { "Alerts and backlogs are unknown: " (with_code(&line(&error.1))) },
         }
         (content)
     };
-    // Grouping and finding scan tables, and the page of a waiting message disappears when the message runs.
+    // Grouping, finding and paging by id scan tables, and the page of a message disappears when it runs or is sent.
+    let has = |name| request.params.get(name).is_some();
     let refresh = match request.params.get("view") {
         Some("causes" | "find") => Refresh::Manual,
-        Some("waiting") if request.params.get("id").is_some() => Refresh::Manual,
+        Some("waiting") if has("id") || has("after") => Refresh::Manual,
+        Some("outbox") if has("id") => Refresh::Manual,
         _ => Refresh::Live,
     };
     Ok(frame(request, &title, refresh, &content))
@@ -116,11 +112,12 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
     let letters = admin.dead_letters();
     let count = letters.count(&filter.clone().limit(MAX_COUNT)).await?;
     let cause = letters.cause_text(&filter).await?;
-    let page = letters.list(&paged(filter.clone(), request)?).await?;
+    let page = letters
+        .list(&page_of(filter.clone(), request, "after")?)
+        .await?;
     check_consumer(admin, &filter, page.entries.len()).await?;
     let list = tables::dead_letters(&page.entries);
     let has_tenants = list.columns.contains(&"tenant");
-    let here = request.params.without("done");
     let actions: &[_] = match is_replayed {
         true => &[("Discard selected…", "discard")],
         false => &[
@@ -140,12 +137,9 @@ async fn dead_letters<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageReques
             }
         }
         @if let Some(cause) = &cause { p { "Cause: " strong { (line(cause)) } } }
-        (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
+        (DEAD_LETTER_FORM.filter(&request.params, has_tenants))
         (selectable(request, "letters", actions, &list, Some(("id", "dead-letters")), |_| html! {}))
-        p.pages {
-            @if here.get("after").is_some() { a href=(here.without("after").link()) { "Newest" } }
-            @if let Some(next) = page.next { a href=(here.with("after", next).link()) { "Older" } }
-        }
+        (pages(request, "after", page.next))
     };
     Ok(("Dead letters".to_owned(), content))
 }
@@ -161,66 +155,11 @@ async fn causes<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>)
     );
     let content = html! {
         div.heading { h1 { (groups.title) } }
-        (filter_form(&request.params, DEAD_LETTER_FIELDS, has_tenants))
+        (DEAD_LETTER_FORM.filter(&request.params, has_tenants))
         (table(&groups, |row| html! { a href=(list.with("cause", &causes[row].id).link()) { "Open" } }))
         @if causes.len() == ROWS as usize { p.note { "Showing the " (ROWS) " largest groups." } }
     };
     Ok(("Causes".to_owned(), content))
-}
-
-fn paged(filter: Filter, request: &PageRequest<'_>) -> Result<Filter, PageError> {
-    let mut filter = filter.limit(ROWS);
-    if let Some(after) = request.params.number("after")? {
-        filter = filter.after(after);
-    }
-    Ok(filter)
-}
-
-fn filter_form(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
-    html! {
-        form.filter {
-            input type="hidden" name="view" value=[params.get("view")];
-            (filter_fields(params, fields, has_tenants))
-            button { "Filter" }
-        }
-    }
-}
-
-fn filter_fields(params: &Params, fields: &[&str], has_tenants: bool) -> Markup {
-    html! {
-        @for &name in fields {
-            @let value = params.get(name);
-            @match name {
-                "tenant" if !has_tenants && value.is_none() => {},
-                "cause" if value.is_none() => {},
-                "cause" => label.check { input type="checkbox" name=(name) value=[value] checked; "only this cause" },
-                "since" | "until" => label.wide {
-                    @if fields == SENT_FIELDS { "sent " } @else if fields == WAITING_FIELDS { "received " } @else { "failed " }
-                    (name) input name=(name) value=[value] placeholder="1h or 2026-12-24T02:00Z";
-                },
-                "replayed" => label.check { input type="checkbox" name=(name) checked[value.is_some()]; (name) },
-                "reason" => label {
-                    (name)
-                    select name=(name) {
-                        option value="" { "any" }
-                        @for reason in DeadLetterReason::ALL {
-                            option selected[value == Some(reason.as_str())] { (reason.as_str()) }
-                        }
-                    }
-                },
-                "state" => label {
-                    (name)
-                    select name=(name) {
-                        option value="" { "any" }
-                        @for state in WaitingState::ALL {
-                            option selected[value == Some(state.as_str())] { (state.as_str()) }
-                        }
-                    }
-                },
-                _ => label { (name.replace('_', " ")) input name=(name) value=[value]; },
-            }
-        }
-    }
 }
 
 async fn dead_letter<Db: InboxDatabase>(
@@ -280,9 +219,12 @@ fn replay_case(case: &ReplayCase) -> Markup {
 
 async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
     let (messages, filter) = (admin.messages(), request.params.filter()?);
-    let waiting = messages.waiting(&filter.clone().limit(ROWS)).await?;
+    let after = request.params.number("after")?;
+    let (waiting, next) = queries::waiting(admin, &filter, after, ROWS).await?;
     let of_keys = request.params.without("state").filter()?;
-    let blocked = messages.blocked(&paged(of_keys, request)?).await?;
+    let blocked = messages
+        .blocked(&page_of(of_keys, request, "keys_after")?)
+        .await?;
     check_consumer(admin, &filter, waiting.len() + blocked.entries.len()).await?;
     let (entries, heads) = (tables::waiting(&waiting), tables::blocked(&blocked.entries));
     let has_tenants = entries.columns.contains(&"tenant") || heads.columns.contains(&"tenant");
@@ -291,7 +233,7 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
             h1 { (entries.title) }
             @if !waiting.is_empty() { (button(request, "Retry all now…", "retry-all", None)) }
         }
-        (filter_form(&request.params, WAITING_FIELDS, has_tenants))
+        (WAITING_FORM.filter(&request.params, has_tenants))
         @if !blocked.entries.is_empty() {
             h2 { (heads.title) }
             @let actions = [("Resume selected", "resume"), ("Skip selected…", "skip")];
@@ -303,12 +245,13 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
                 };
                 html! { @for (label, action) in buttons { (button(request, label, action, Some(key.head.into()))) } }
             }))
-            @if let Some(next) = blocked.next { p.pages { a href=(request.params.without("done").with("after", next).link()) { "More" } } }
+            (pages(request, "keys_after", blocked.next))
             h2 { "Messages" }
         }
         @let actions = [("Retry selected", "retry-now"), ("Dead-letter selected…", "dead-letter")];
         (selectable(request, "messages", &actions, &entries, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
-        @if waiting.len() == ROWS as usize { p.note { "Showing the first " (ROWS) ": those that block their keys, then new messages, then retries." } }
+        @if next == Some(0) { p.note { "These are the most urgent " (ROWS) ". The next pages list all messages by id." } }
+        (pages(request, "after", next))
     };
     Ok(("Waiting".to_owned(), content))
 }
@@ -345,46 +288,4 @@ fn run_button(request: &PageRequest<'_>, entry: &WaitingEntry) -> Markup {
         WaitingState::Scheduled => button(request, "Run now…", "retry-now", Some(entry.id.into())),
         _ => html! {},
     }
-}
-
-async fn outbox<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>) -> View {
-    let size = admin.outbox().size().await?;
-    let unsent = unsent(admin, None, &Filter::new().limit(ROWS)).await?;
-    let counts = [
-        ("dead", size.dead),
-        ("deferred", size.deferred),
-        ("pending", size.pending),
-        ("resending", size.resending),
-        ("scheduled", size.scheduled),
-    ];
-    let content = html! {
-        div.heading {
-            h1 { "Outbox" }
-            @if size.dead > 0 { (button(request, "Retry all dead letters…", "outbox-retry-all", None)) }
-            @if size.resending > 0 { (button(request, "Cancel the resend…", "outbox-cancel-resend", None)) }
-        }
-        div.tiles {
-            @for (state, count) in counts.into_iter().filter(|(_, count)| *count > 0) {
-                div.tile.bad[state == "dead"] { strong { (Cell::Count(count).to_text()) } " " (state) }
-            }
-        }
-        @let actions = [("Retry selected", "outbox-retry"), ("Discard selected…", "outbox-discard")];
-        (selectable(request, "unsent", &actions, &tables::outbox(&unsent), None, |row| {
-            let Unsent { state, entry } = &unsent[row];
-            html! {
-                @if *state == "dead" { (button(request, "Retry", "outbox-retry", Some(entry.id.into()))) }
-                (button(request, "Discard…", "outbox-discard", Some(entry.id.into())))
-            }
-        }))
-        @if counts.iter().any(|(_, count)| *count > ROWS.into()) { p.note { "Showing the oldest " (ROWS) " in each state." } }
-        @if let Some(token) = request.token {
-            h2 { "Resend sent messages" }
-            form.filter method="post" action="?view=outbox" {
-                input type="hidden" name="token" value=(token);
-                (filter_fields(&request.params, SENT_FIELDS, true))
-                button name="action" value="outbox-resend" { "Resend…" }
-            }
-        }
-    };
-    Ok(("Outbox".to_owned(), content))
 }

@@ -119,6 +119,7 @@ async fn select_is_enough_to_read_on_postgres() {
         "waiting",
         "outbox",
         "system",
+        "audit",
         "find&message_id=bad-2",
     ] {
         let page = Client::default().get(&format!("{pages}?view={view}")).await;

@@ -449,7 +449,7 @@ mod slow {
         look_at(&browser, &serve(pool).await, &["consumers"]).await;
         browser.click("billing", "billing").await;
         browser.click("Pause", "").await;
-        browser.sees("which also stops `audit`").await;
+        browser.sees("which also stops audit").await;
         browser.click("Confirm", "").await;
         browser.sees("pause consumer `billing`: done").await;
         browser.click("Resume", "").await;

@@ -75,10 +75,10 @@ impl Browser {
         self.on(&path, "click", json!({})).await;
     }
 
-    /// Types into a field, and presses Enter.
+    /// Types into the last field with this name, and presses Enter.
     pub(crate) async fn enter(&self, field: &str, text: &str) {
         self.on(
-            &format!("//input[@name='{field}']"),
+            &format!("(//input[@name='{field}'])[last()]"),
             "value",
             json!({ "text": format!("{text}\u{e007}") }),
         )

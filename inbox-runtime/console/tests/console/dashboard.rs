@@ -6,10 +6,11 @@ use base64::Engine as _;
 use inbox_console::{Access, Dashboard};
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{BuilderExt as _, TestDatabase as _, eventually};
+use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::Admin;
 use inbox_runtime::schema::Tables;
 use serde_json::json;
-use sqlx::{PgPool, Postgres};
+use sqlx::{Pool, Postgres};
 use tokio::net::TcpListener;
 
 use crate::browser::Browser;
@@ -17,7 +18,7 @@ use crate::cli::inbox;
 use crate::incident::{Incident, Served as _, World};
 
 /// Serves the dashboard and returns its URL.
-pub(crate) async fn serve(pool: &PgPool) -> String {
+pub(crate) async fn serve<Db: InboxDatabase>(pool: &Pool<Db>) -> String {
     let admin = Admin::open(pool.clone(), &Tables::default()).await.unwrap();
     let page = Dashboard::new(admin, |request| {
         if request.headers.contains_key("x-stranger") {
@@ -142,8 +143,12 @@ async fn nothing_is_changed_by_another_site_a_link_or_a_guest() {
     let result = format!("{url}{}", done.header("location").unwrap());
     eventually("the page shows the result", || async {
         let page = client.get(&result).await;
-        page.text()
-            .contains("Asked to discard dead letters (no filter): 4 changed")
+        [
+            "Asked to discard dead letters (no filter), namely ",
+            ": 4 changed",
+        ]
+        .iter()
+        .all(|text| page.text().contains(text))
     })
     .await;
     incident
@@ -332,6 +337,7 @@ mod slow {
             .id("inbox_dead_letters WHERE length(message_id) > 9")
             .await;
         let letter = format!("dead-letters&id={hostile}");
+        let unsent = format!("outbox&id={}", incident.id("inbox_outbox").await);
         let views = [
             "overview",
             "dead-letters",
@@ -339,6 +345,7 @@ mod slow {
             "causes",
             "waiting",
             "outbox",
+            &unsent,
             "system",
         ];
         look_at(&browser, &url, &views).await;
@@ -367,6 +374,7 @@ mod slow {
             .await
             .unwrap();
         browser.sees("grace").await;
+        look_at(&browser, &url, &["audit"]).await;
 
         // The remaining actions must work without JavaScript.
         browser

@@ -20,7 +20,8 @@ use sqlx::Postgres;
 use crate::browser::Browser;
 use crate::cli::{asked, inbox, url_of};
 use crate::dashboard::{look_at, serve};
-use crate::incident::{Incident, Served, World, book};
+use crate::erasing::leaks;
+use crate::incident::{Incident, World, book};
 
 /// Returns an order with `TENANT-secret` in its payload and in a header.
 fn secret(tenant: &str, id: &str) -> Envelope {
@@ -28,27 +29,6 @@ fn secret(tenant: &str, id: &str) -> Envelope {
         .with_body(format!(r#"{{"account":"{tenant}-secret","amount":1}}"#))
         .header("tenant", tenant.to_owned())
         .header("name", format!("{tenant}-secret"))
-}
-
-/// Returns the tables in which a tenant's secret occurs.
-async fn leaks<Db: Served>(incident: &Incident<Db>, tenant: &str) -> Vec<&'static str> {
-    let mut tables = Vec::new();
-    for (table, columns) in [
-        ("attempts", "last_failure"),
-        ("dead_letters", "payload headers failure"),
-        ("messages", "payload headers"),
-        ("outbox", "payload headers"),
-        ("steps", "result"),
-    ] {
-        let has_secret = |column| match <Db as sqlx::Database>::NAME {
-            "SQLite" => format!("instr({column}, '{tenant}-secret')"),
-            _ => format!("{column} LIKE '%{tenant}-secret%'"),
-        };
-        let condition = Vec::from_iter(columns.split(' ').map(has_secret)).join(" OR ");
-        let select = format!("SELECT count(*) FROM inbox_{table} WHERE {condition}");
-        tables.extend((incident.sandbox.number(&select).await > 0).then_some(table));
-    }
-    tables
 }
 
 fn summary(records: &Value) -> Vec<String> {
@@ -129,9 +109,12 @@ on_each_database_tiered!(
                 .await
                 .contains("Not found")
         );
-        for id in ["1", "3"] {
-            inbox(url, &format!("erase --all-consumers {id} --yes"), 0).await;
-        }
+        inbox(url, "erase --all-consumers 1 --yes", 0).await;
+        let result = inbox(url, "erase --all-consumers 3 --yes", 1).await;
+        assert!(
+            result.contains("`inbox erase bank/3 --all-consumers`"),
+            "{result}"
+        );
         running.stop().await;
         let erased = "SELECT count(*) FROM inbox_messages WHERE length(payload) = 0";
         for condition in ["TRUE", "message_id IN ('bank/1', '3')"] {
@@ -154,6 +137,7 @@ on_each_database_tiered!(
             .relay(world.clone())
             .state(world.clone())
             .state(Arc::clone(&calls))
+            .report_interval(None)
             .poll_interval(Duration::from_millis(50));
         let service = service.build().await.unwrap();
         let admin = service.admin().as_operator("ada");
@@ -229,7 +213,7 @@ on_each_database_tiered!(
                 "acme/sent/receipts/erased",
             ]
         );
-        assert_eq!(leaks(&incident, "acme").await.len(), 4);
+        assert_eq!(leaks(&incident.sandbox, "acme-secret").await.len(), 4);
         // The producer may send the forgotten message again, so its step is unfinished for a day.
         let refused = asked(url, "erase --all-consumers --tenant acme --yes", 1).await;
         assert_eq!(
@@ -243,9 +227,9 @@ on_each_database_tiered!(
         )
         .await;
         inbox(url, "erase --all-consumers --tenant acme --yes", 0).await;
-        assert_eq!(leaks(&incident, "acme").await, [""; 0]);
+        assert_eq!(leaks(&incident.sandbox, "acme-secret").await, [""; 0]);
         assert_eq!(
-            leaks(&incident, "zeta").await,
+            leaks(&incident.sandbox, "zeta-secret").await,
             ["messages", "outbox", "steps"]
         );
 

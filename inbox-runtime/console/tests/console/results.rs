@@ -1,8 +1,10 @@
 //! An action does what was confirmed, and its result says what happened.
 
+use std::time::Duration;
+
 use inbox_guarantees::http::Client;
-use inbox_guarantees::{eventually, on_each_database_tiered, order};
-use inbox_runtime::admin::Filter;
+use inbox_guarantees::{TestDatabase as _, eventually, on_each_database_tiered, order};
+use inbox_runtime::admin::{Filter, Reassignment};
 use sqlx::Postgres;
 
 use crate::cli::{inbox, url_of};
@@ -11,11 +13,23 @@ use crate::incident::Incident;
 
 const TOKEN: &str = "00000000000000000000000000000000";
 
-async fn submit(url: &str, form: &str) -> String {
+pub(crate) async fn submit(url: &str, form: &str) -> String {
     let cookie = format!("inbox_token={TOKEN}");
     let (client, form) = (Client::default(), format!("token={TOKEN}&{form}"));
     let page = client.post(url, &[("cookie", cookie.as_str())], form).await;
     page.text().to_owned()
+}
+
+/// Returns the form that the confirmation page of an action would send.
+async fn confirmation(url: &str, form: String) -> String {
+    let page = submit(url, &form).await;
+    let value = |name| {
+        let (_, rest) = page
+            .split_once(&format!(r#"name="{name}" value=""#))
+            .expect(&page);
+        format!("&{name}={}", rest.split('"').next().unwrap())
+    };
+    form + &["as_of", "count", "sure"].map(value).concat()
 }
 
 async fn assert_says(url: &str, arguments: &str, status: i32, text: &str) {
@@ -32,7 +46,7 @@ on_each_database_tiered!(
             .consumer("billing")
             .as_of(admin.now().await.unwrap());
         // SQLite's clock has milliseconds.
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        tokio::time::sleep(Duration::from_millis(5)).await;
         sandbox.publish(order("slow-2"));
         sandbox
             .until_count(1, "inbox_messages WHERE message_id = 'slow-2'")
@@ -79,7 +93,160 @@ on_each_database_tiered!(
             1
         );
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_trailing_space_makes_another_type_source_or_destination() {
+        let incident = Incident::<Db>::new().await;
+        let (sandbox, admin) = (&incident.sandbox, incident.sandbox.admin().await);
+        incident.running.stop().await;
+        for table in ["inbox_dead_letters", "inbox_messages"] {
+            sandbox
+                .run(&format!("UPDATE {table} SET message_type = 'Paid'"))
+                .await;
+        }
+        let billing = || Filter::new().consumer("billing");
+        for (pad, is_found) in [(" ", false), ("", true)] {
+            let (kind, source) = (format!("Paid{pad}"), format!("orders{pad}"));
+            for filter in [billing().message_type(&kind), billing().source(&source)] {
+                let letters = admin.dead_letters().count(&filter).await.unwrap();
+                let waiting = admin.messages().count_waiting(&filter).await.unwrap();
+                assert_eq!((letters > 0, waiting > 0), (is_found, is_found), "{filter}");
+            }
+            let unsent = admin.outbox().count_unsent(&format!("receipts{pad}")).await;
+            assert_eq!(unsent.unwrap(), u64::from(is_found));
+            let change = Reassignment::new("billing", "orders")
+                .message_type(kind)
+                .to_type("Settled");
+            let moved = admin.messages().reassign(&change).await.unwrap().moved;
+            assert_eq!(moved, u64::from(is_found));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_confirmation_covers_only_the_rows_as_they_were_and_counts_once() {
+        let incident = Incident::<Db>::new().await;
+        let (sandbox, url) = (&incident.sandbox, &serve(&incident.sandbox.pool).await);
+        let [first, second] =
+            ["bad-1", "bad-2"].map(|id| format!("inbox_dead_letters WHERE message_id = '{id}'"));
+        let (changed, unchanged) = (incident.id(&first).await, incident.id(&second).await);
+        let discard = |id| confirmation(url, format!("action=discard&target={id}"));
+        let (stale, repeated) = (discard(changed).await, discard(unchanged).await);
+        let retry = confirmation(url, "action=outbox-retry-all".to_owned()).await;
+        let admin = sandbox.admin().await;
+        let waiting = Filter::new()
+            .consumer("billing")
+            .as_of(admin.now().await.unwrap());
+        // SQLite's clock has milliseconds.
+        tokio::time::sleep(Duration::from_millis(5)).await;
+
+        admin.dead_letters().replay(changed).await.unwrap();
+        sandbox
+            .until_count(1, &format!("{first} AND status = 'open'"))
+            .await;
+        sandbox.publish(order("slow-2"));
+        sandbox.publish(order("loud-2").with_body(r#"{"account":"acc-2","amount":1}"#));
+        sandbox
+            .until_count(2, "inbox_outbox WHERE status = 'dead'")
+            .await;
+        sandbox
+            .until_count(1, "inbox_messages WHERE message_id = 'slow-2'")
+            .await;
+        incident.running.stop().await;
+        // A message that was written before the confirmation can also die after it.
+        sandbox
+            .run(&format!(
+                "UPDATE inbox_outbox SET created_at = {}",
+                Db::in_seconds(-60)
+            ))
+            .await;
+
+        assert!(
+            submit(url, &stale)
+                .await
+                .contains("was reopened or replayed")
+        );
+        assert_eq!(
+            sandbox.count(&format!("{first} AND status = 'open'")).await,
+            1
+        );
+        for _ in 0..2 {
+            // A redirect has no body.
+            assert_eq!(submit(url, &repeated).await, "");
+        }
+        sandbox
+            .until_count(1, &format!("{second} AND status = 'discarded'"))
+            .await;
+        assert_eq!(
+            sandbox
+                .count("inbox_audit WHERE action LIKE 'discard%'")
+                .await,
+            1
+        );
+        submit(url, &retry).await;
+        sandbox
+            .until_count(1, "inbox_audit WHERE result = '1 due now'")
+            .await;
+        assert_eq!(
+            sandbox
+                .count("inbox_outbox WHERE status = 'dead' AND caused_by = 'loud-2'")
+                .await,
+            1
+        );
+        assert_eq!(
+            admin
+                .messages()
+                .dead_letter_all(&waiting, drop)
+                .await
+                .unwrap(),
+            1
+        );
+        assert_eq!(
+            sandbox
+                .count("inbox_messages WHERE message_id = 'slow-2' AND status = 'pending'")
+                .await,
+            1
+        );
+    }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_result_of_a_long_action_outlives_its_request_and_its_process() {
+    let incident = Incident::<Postgres>::new().await;
+    let (sandbox, url) = (&incident.sandbox, serve(&incident.sandbox.pool).await);
+    incident.running.stop().await;
+    sandbox
+        .run(
+            "UPDATE inbox_dead_letters SET reason = 'handler_committed' WHERE message_id = 'bad-1'",
+        )
+        .await;
+    let replay = "dead-letters replay --all --consumer billing --yes";
+    inbox(&sandbox.url, replay, 1).await;
+    let (client, result) = (Client::default(), format!("{url}?view=dead-letters&done=1"));
+    let page = client.get(&result).await;
+    assert!(
+        page.text().contains("needs a forced replay"),
+        "{}",
+        page.text()
+    );
+
+    sandbox.run("UPDATE inbox_audit SET result = NULL").await;
+    let page = client.get(&result).await;
+    assert!(page.text().contains("was interrupted") && !page.text().contains("still running"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_keeps_its_combining_marks_and_a_count_names_its_period() {
+    let incident = Incident::<Postgres>::new().await;
+    let url = &incident.sandbox.url;
+    inbox(url, "consumers pause invoices --by लक्ष्मी", 0).await;
+    let output = inbox(url, "consumers show invoices", 0).await;
+    assert!(
+        output.contains("\"लक्ष्मी\"") && !output.contains("\\u{94d}"),
+        "{output}"
+    );
+    assert!(output.contains("PERIOD"), "{output}");
+    incident.running.stop().await;
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_scheduled_outbox_message_is_sent_early_only_after_a_confirmation() {
@@ -171,9 +338,7 @@ async fn an_id_may_begin_with_a_hyphen() {
 }
 
 mod stopped {
-    use std::time::Duration;
-
-    use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _};
+    use inbox_guarantees::{BuilderExt as _, OrderPlaced};
     use inbox_runtime::{HandlerError, Tx, inbox_handler};
 
     use super::*;

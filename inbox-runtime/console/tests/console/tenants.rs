@@ -214,7 +214,14 @@ on_each_database_tiered!(
             2
         );
         booked(&incident, "acme", &["bad-1"]).await;
-        let log = incident.sandbox.admin().await.audit_log(1).await.unwrap();
+        let log = incident
+            .sandbox
+            .admin()
+            .await
+            .audit_log(&Filter::new())
+            .await
+            .unwrap()
+            .entries;
         // An error's text would outlive `erase` there.
         assert!(log[0].action.contains(&largest), "{log:?}");
 

@@ -8,6 +8,7 @@ mod facts;
 mod handle;
 mod policy;
 
+use super::audit::{MAX_NAMED, one_message, some_messages};
 use super::validate::{check_filter, check_names_consumers};
 use super::{Admin, AdminError, BulkReport, CanChange, Filter, Page, Progress, Role};
 use crate::db::{
@@ -244,7 +245,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         R: CanChange,
     {
         let DeadLetterId(id) = id.into();
-        let action = format!("replay dead letter {id}");
+        let action = format!("replay dead letter {id}{}", self.named(id).await);
         let work = self.replay_one(id, Force::No);
         self.admin.audited(action, work, ToString::to_string).await
     }
@@ -278,7 +279,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         R: CanChange,
     {
         let DeadLetterId(id) = id.into();
-        let action = format!("force-replay dead letter {id}");
+        let action = format!("force-replay dead letter {id}{}", self.named(id).await);
         let work = self.replay_one(id, Force::ByNumber);
         self.admin.audited(action, work, ToString::to_string).await
     }
@@ -338,7 +339,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     {
         // Read first: on SQLite, the audit entry waits for any transaction that is reopening this dead letter.
         let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
-        let action = format!("{} dead letter {id}", record.verb());
+        let action = format!("{} dead letter {id}{}", record.verb(), self.named(id).await);
         let work = self.discard_one(id, was_open, record);
         self.admin
             .audited(action, work, |()| "deleted".to_owned())
@@ -441,12 +442,15 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         check_filter(filter, "replaying dead letters", &[CONDITIONS])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
+        let first = self.first_named(filter).await;
         let action = match force {
-            Force::No => format!("replay dead letters ({filter})"),
-            _ => format!("force-replay dead letters ({filter})"),
+            Force::No => format!("replay dead letters ({filter}){first}"),
+            _ => format!("force-replay dead letters ({filter}){first}"),
         };
         let work = self.change_all(filter, Change::Replay(force), progress);
-        self.admin.audited(action, work, ToString::to_string).await
+        self.admin
+            .audited(action, work, BulkReport::with_reasons)
+            .await
     }
 
     /// [Discards](Self::discard) all matching dead letters, each consumer's oldest first.
@@ -513,8 +517,29 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         check_filter(filter, "discarding dead letters", &[CONDITIONS])?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
-        let action = format!("{} dead letters ({filter})", record.verb());
+        let first = self.first_named(filter).await;
+        let action = format!("{} dead letters ({filter}){first}", record.verb());
         let work = self.change_all(filter, Change::Discard(record), progress);
-        self.admin.audited(action, work, ToString::to_string).await
+        self.admin
+            .audited(action, work, BulkReport::with_reasons)
+            .await
+    }
+
+    /// Names a dead letter's message for the audit log. The action itself reports a row that cannot be read.
+    async fn named(&self, id: i64) -> String {
+        String::from_iter(self.entry(id).await.iter().map(|it| {
+            one_message(
+                it.consumer.as_deref(),
+                it.message_id.as_deref(),
+                it.tenant.as_deref(),
+            )
+        }))
+    }
+
+    async fn first_named(&self, filter: &Filter) -> String {
+        let first = filter.clone().oldest_first().limit(MAX_NAMED + 1);
+        let page = self.list(&first).await;
+        let entries = page.iter().flat_map(|it| &it.entries);
+        some_messages(entries.filter_map(|it| it.message_id.as_deref()))
     }
 }

@@ -2,13 +2,14 @@
 
 mod rerun;
 
+use super::audit::{MAX_NAMED, one_message, some_messages};
 use super::dead_letters::Force;
 use super::transaction::{BATCH_PAUSE, commit};
-use super::validate::{check_filter, check_names_consumers};
+use super::validate::{check_filter, check_names_consumers, invalid_filter};
 use super::{Admin, AdminError, CanChange, Filter, Page, Progress, ReadOnly, ReplayOutcome, Role};
 use crate::db::{
     BlockedKey, InboxDatabase, ProcessedEntry, ReassignReport, Reassignment, Scan, WaitingDetails,
-    WaitingEntry, WaitingId,
+    WaitingEntry, WaitingId, WaitingState,
 };
 pub use rerun::RerunReport;
 
@@ -16,6 +17,8 @@ pub use rerun::RerunReport;
 const WAITING: &[&str] = &[
     "consumer",
     "tenant",
+    "source",
+    "message_type",
     "message_ids",
     "ordering_key",
     "waiting_state",
@@ -94,14 +97,19 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     /// The heads that [block](Self::blocked) their keys come first. Then a consumer's new messages come before its
     /// retries, replays and reruns, and both are sorted by due time. Messages behind another message come last.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `ordering_key`, `waiting_state`, `since`, `until`, `id`
-    /// and `limit`.
+    /// The filter supports `consumer`, `tenant`, `source`, `message_type`, `message_ids`, `ordering_key`,
+    /// `waiting_state`, `since`, `until`, `id`, `after` and `limit`. With `after`, the list is sorted by row id instead.
+    /// To read every message, start with `after(0)`, and continue after the last id of each list.
     ///
     /// # Errors
     ///
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn waiting(&self, filter: &Filter) -> Result<Vec<WaitingEntry>, AdminError> {
-        check_filter(filter, "listing waiting messages", &[WAITING, &["limit"]])?;
+        check_filter(
+            filter,
+            "listing waiting messages",
+            &[WAITING, &["after", "limit"]],
+        )?;
         let filter = &self.admin.resolve_ids(filter).await?;
         self.admin
             .read_messages(|rows, _| Box::pin(rows.waiting(filter)))
@@ -165,7 +173,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
             });
             canceling.await
         };
-        let action = format!("dead-letter {subject}");
+        let action = format!("dead-letter {subject}{}", self.named(id).await);
         self.admin
             .audited(action, work, |()| "dead-lettered".to_owned())
             .await
@@ -175,26 +183,25 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     ///
     /// # Errors
     ///
-    /// Returns an error if the query fails.
-    pub async fn count_waiting(
-        &self,
-        consumer: &str,
-        message_type: Option<&str>,
-    ) -> Result<u64, AdminError> {
+    /// Returns an error if the filter is unsupported or the query fails.
+    pub async fn count_waiting(&self, filter: &Filter) -> Result<u64, AdminError> {
+        check_filter(filter, "counting waiting messages", &[WAITING, &["as_of"]])?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let counting = self
             .admin
-            .read_messages(|rows, _| Box::pin(rows.count_waiting(consumer, message_type)));
+            .read_messages(|rows, _| Box::pin(rows.count_waiting(filter)));
         Ok(counting.await?.0)
     }
 
-    /// [Dead-letters](Self::dead_letter) a consumer's waiting messages, or those of one type, and returns their number.
+    /// [Dead-letters](Self::dead_letter) the matching waiting messages of one consumer, and returns their number.
     ///
-    /// Use this after you have retired a handler. An empty `message_type` selects the messages without a type. Messages
-    /// that are running, or that arrive during the call, are not included. `progress` is called after each batch.
+    /// Use this after you have retired a handler. The filter needs `consumer`, and supports the same conditions as
+    /// [`retry_now`](Self::retry_now). Messages that are running, or that arrive during the call, are not included.
+    /// `progress` is called after each batch.
     ///
     /// # Errors
     ///
-    /// Returns an error if a statement fails.
+    /// Returns an error if the filter has no consumer or is unsupported, or if a statement fails.
     ///
     /// # Cancel safety
     ///
@@ -203,32 +210,37 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     /// # Examples
     ///
     /// ```no_run
-    /// # use inbox_runtime::admin::{Admin, AdminError};
+    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
     /// # use inbox_runtime::InboxDatabase;
     /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// admin.as_operator("ada").messages().dead_letter_all("mail", Some("Refunded"), |_| {}).await?;
+    /// let retired = Filter::new().consumer("mail").message_type("Refunded");
+    /// admin.as_operator("ada").messages().dead_letter_all(&retired, |_| {}).await?;
     /// # Ok(()) }
     /// ```
     pub async fn dead_letter_all(
         &self,
-        consumer: &str,
-        message_type: Option<&str>,
+        filter: &Filter,
         mut progress: impl FnMut(Progress) + Send,
     ) -> Result<u64, AdminError>
     where
         R: CanChange,
     {
+        let operation = "dead-lettering waiting messages";
+        check_filter(filter, operation, &[WAITING, &["as_of"]])?;
+        let consumer = filter.selected_consumer();
+        let consumer = consumer.ok_or_else(|| invalid_filter(filter, "it needs a consumer"))?;
+        let filter = &self.admin.resolve_ids(filter).await?;
         let work = async {
             let counting = self
                 .admin
-                .read_messages(|rows, _| Box::pin(rows.count_waiting(consumer, message_type)));
+                .read_messages(|rows, _| Box::pin(rows.count_waiting(filter)));
             let ((total, newest), mut next, mut done) = (counting.await?, Some(0), 0);
             while let Some(after) = next {
                 let writing = self.admin.write("a waiting message", move |session, _| {
                     Box::pin(async move {
                         session
                             .messages()
-                            .cancel_batch(consumer, message_type, after + 1..=newest)
+                            .cancel_batch(consumer, filter, after + 1..=newest)
                             .await
                     })
                 });
@@ -239,11 +251,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
             }
             Ok(done)
         };
-        let of_type = message_type.map(|name| format!(" with the type {name:?}"));
-        let action = format!(
-            "dead-letter the waiting messages of `{consumer}`{}",
-            of_type.unwrap_or_default()
-        );
+        let first = self.first_named(filter).await;
+        let action = format!("dead-letter waiting messages ({filter}){first}");
         self.admin
             .audited(action, work, |count| format!("{count} dead-lettered"))
             .await
@@ -251,7 +260,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
 
     /// Counts the messages that [`retry_now`](Self::retry_now) would make due.
     ///
-    /// The filter supports `as_of` and the conditions of [`waiting`](Self::waiting), except `limit`.
+    /// The filter supports `as_of` and the conditions of [`waiting`](Self::waiting), except `after` and `limit`.
     ///
     /// # Errors
     ///
@@ -266,8 +275,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
 
     /// Makes waiting messages due immediately, and returns how many were changed.
     ///
-    /// The filter supports `as_of` and the conditions of [`waiting`](Self::waiting), except `limit`. `progress` is
-    /// called after each batch.
+    /// The filter supports `as_of` and the conditions of [`waiting`](Self::waiting), except `after` and `limit`.
+    /// `progress` is called after each batch.
     ///
     /// A message that is scheduled with `not_before` keeps waiting, unless you select it by `id`. A message never
     /// overtakes an earlier one with the same ordering key, so run or [dead-letter](Self::dead_letter) that one first.
@@ -305,7 +314,14 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
             }
             Ok(done)
         };
-        let action = format!("retry waiting messages now ({filter})");
+        let first = match filter.names_row() {
+            true => self.first_named(filter).await,
+            false => {
+                let delayed = filter.clone().waiting_state(WaitingState::Delayed);
+                self.first_named(&delayed).await
+            }
+        };
+        let action = format!("retry waiting messages now ({filter}){first}");
         self.admin
             .audited(action, work, |count| format!("{count} due now"))
             .await
@@ -392,8 +408,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
 
     /// Returns one page of blocked ordering keys, oldest head first.
     ///
-    /// The filter supports `consumer`, `tenant`, `message_ids`, `ordering_key`, `since`, `until`, `after` and `limit`.
-    /// Only the first 100,000 retries that match it are searched for retrying heads.
+    /// The filter supports the conditions of [`waiting`](Self::waiting), except `waiting_state` and `id`. Only the
+    /// first 100,000 retries that match it are searched for retrying heads.
     ///
     /// # Errors
     ///
@@ -405,6 +421,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
             &[&[
                 "consumer",
                 "tenant",
+                "source",
+                "message_type",
                 "message_ids",
                 "ordering_key",
                 "since",
@@ -445,7 +463,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
                 .replay_one(letter.id.0, Force::No)
                 .await
         };
-        let action = format!("resume the ordering key blocked by message {head}");
+        let named = self.head_named(head).await;
+        let action = format!("resume the ordering key blocked by message {head}{named}");
         self.admin.audited(action, work, ToString::to_string).await
     }
 
@@ -478,7 +497,8 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
             });
             skipping.await
         };
-        let action = format!("skip message {head}, which blocks its ordering key");
+        let named = self.head_named(head).await;
+        let action = format!("skip message {head}{named}, which blocks its ordering key");
         self.admin
             .audited(action, work, |()| "skipped".to_owned())
             .await
@@ -507,6 +527,40 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
         found
             .filter(|key| key.head.0 == head)
             .ok_or(AdminError::NotBlocked { head })
+    }
+
+    /// Names a waiting message for the audit log. The action itself reports a row that cannot be read.
+    async fn named(&self, id: i64) -> String {
+        let entry = self
+            .waiting(&Filter::new().id(id))
+            .await
+            .unwrap_or_default();
+        String::from_iter(entry.iter().map(|it| {
+            one_message(
+                Some(&it.consumer),
+                it.message_id.as_deref(),
+                it.tenant.as_deref(),
+            )
+        }))
+    }
+
+    async fn head_named(&self, head: i64) -> String {
+        String::from_iter(self.blocked_by(head).await.iter().map(|it| {
+            one_message(
+                Some(&it.consumer),
+                Some(&it.message_id),
+                it.tenant.as_deref(),
+            )
+        }))
+    }
+
+    async fn first_named(&self, filter: &Filter) -> String {
+        let first = &filter.clone().limit(MAX_NAMED + 1);
+        let reading = self
+            .admin
+            .read_messages(|rows, _| Box::pin(rows.waiting(first)));
+        let entries = reading.await.unwrap_or_default();
+        some_messages(entries.iter().filter_map(|it| it.message_id.as_deref()))
     }
 
     async fn stopped_by(&self, head: i64) -> Result<BlockedKey, AdminError> {

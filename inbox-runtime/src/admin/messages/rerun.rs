@@ -9,6 +9,7 @@ use crate::admin::validate::{
 };
 use crate::admin::{AdminError, CanChange, Filter, Progress, Role};
 use crate::db::{FailureText, InboxDatabase, RerunRecord, RerunRequest, RowKey, Scan, Session};
+use crate::wording::quoted;
 
 /// The number of messages queued per transaction.
 const BATCH_SIZE: usize = 500;
@@ -106,7 +107,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
         };
         check_same_filter(&record, filter)?;
         let work = self.queue_all(filter, request, Some(record), &mut progress);
-        let action = format!("continue rerun {:?}", request.id);
+        let action = format!("continue rerun {}", quoted(request.id));
         self.admin.audited(action, work, ToString::to_string).await
     }
 }
@@ -119,7 +120,7 @@ impl<Db: InboxDatabase, R: CanChange> Messages<Db, R> {
         mut record: Option<RerunRecord>,
         progress: &mut (dyn FnMut(Progress) + Send),
     ) -> Result<RerunReport, AdminError> {
-        let (admin, subject) = (&self.admin, &format!("rerun {:?}", request.id));
+        let (admin, subject) = (&self.admin, &format!("rerun {}", quoted(request.id)));
         let (mut scan, mut total) = (Scan::new(filter), 0);
         if let Some(record) = &record {
             scan.continue_rerun(record);
@@ -217,7 +218,7 @@ impl fmt::Display for RerunReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (id, queued) = (&self.record.id, self.queued);
         let plural = if queued == 1 { "" } else { "s" };
-        write!(f, "rerun {id:?} queued {queued} message{plural}")?;
+        write!(f, "rerun {} queued {queued} message{plural}", quoted(id))?;
         match self.record.messages.saturating_sub(queued) {
             0 if queued == 0 => f.write_str(
                 "; only handlers with `mode = \"stored\"` retain their processed messages, and none of those matches",

@@ -6,21 +6,22 @@ use std::time::{Duration, SystemTime};
 
 use crate::db::driver::dialect::{Dialect, as_micros};
 use crate::db::driver::query::{Query, Row, one_row};
+use crate::db::driver::time::microseconds;
+use crate::db::tables::filter::Filter;
 
 /// How long entries are kept. Those of reruns are kept until they are deleted by hand.
 const RETENTION: Duration = Duration::from_hours(90 * 24);
+
+/// More entries than can begin in one tick of the database's clock.
+const MAX_SIMULTANEOUS: u32 = 50;
 
 /// An entry of the audit log, which records each change that an operator makes.
 ///
 /// # Examples
 ///
 /// ```
-/// # use inbox_runtime::admin::{Admin, AdminError};
-/// # async fn example(admin: Admin<sqlx::Postgres>) -> Result<(), AdminError> {
-/// for entry in admin.audit_log(20).await? {
-///     println!("{}: {}", entry.by, entry.action);
-/// }
-/// # Ok(())
+/// # fn example(entry: inbox_runtime::admin::AuditEntry) {
+/// println!("{}: {}", entry.by, entry.action);
 /// # }
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -28,7 +29,7 @@ const RETENTION: Duration = Duration::from_hours(90 * 24);
 pub struct AuditEntry {
     /// The operator who made the change.
     pub by: String,
-    /// The requested action, for example `replay dead letter 7`.
+    /// The requested action, for example `replay dead letter 7 (consumer "billing", message "order-17")`.
     pub action: String,
     /// The result or the error. `None` if the action is still running or was interrupted.
     pub result: Option<String>,
@@ -86,13 +87,24 @@ impl<'c, Db: Dialect> AuditRows<'c, Db> {
         one_row::<Db>(self.conn, select).await?.optional_time(0)
     }
 
-    /// Returns the latest entries, newest first.
-    pub(crate) async fn latest(&mut self, limit: u32) -> sqlx::Result<Vec<AuditEntry>> {
-        let select = Query::<Db>::new(format!(
-            "SELECT actor, action, result, {} FROM {} ORDER BY started_at DESC LIMIT $1",
-            as_micros::<Db>("started_at"),
-            self.table,
-        ));
+    /// Returns one page of entries, newest first, and the position of the next page. A position is a start time.
+    pub(crate) async fn page(
+        &mut self,
+        filter: &Filter,
+    ) -> sqlx::Result<(Vec<AuditEntry>, Option<i64>)> {
+        let (size, mut conditions) = (filter.page_size(), filter.period::<Db>("started_at"));
+        if let Some(after) = filter.after {
+            conditions += &format!(" AND {} < {after}", Db::epoch_microseconds("started_at"));
+        }
+        let select = filter.query::<Db>("NULL", |matches| {
+            format!(
+                "SELECT actor, action, result, {} FROM {} WHERE TRUE{matches}{conditions} \
+                 ORDER BY started_at DESC LIMIT {}",
+                as_micros::<Db>("started_at"),
+                self.table,
+                size + MAX_SIMULTANEOUS,
+            )
+        });
         let read = |row: &Row<Db>| {
             Ok(AuditEntry {
                 by: row.text("actor")?,
@@ -101,7 +113,14 @@ impl<'c, Db: Dialect> AuditRows<'c, Db> {
                 started_at: row.time("started_at_micros")?,
             })
         };
-        let select = select.integer(limit);
-        select.all(self.conn).await?.iter().map(read).collect()
+        let rows = select.all(self.conn).await?;
+        let mut entries = rows.iter().map(read).collect::<sqlx::Result<Vec<_>>>()?;
+        let last = entries.get(size as usize - 1).map(|it| it.started_at);
+        entries.retain(|it| Some(it.started_at) >= last);
+        let next = last.filter(|_| entries.len() < rows.len());
+        Ok((
+            entries,
+            next.and_then(|it| microseconds(it).try_into().ok()),
+        ))
     }
 }

@@ -5,10 +5,11 @@
 use std::ops::RangeInclusive;
 
 use super::batch::{MAX_ROWS, until_time_is_up};
-use super::waiting::WaitingDetails;
+use super::waiting::{WaitingDetails, query};
 use crate::db::database::Storing;
 use crate::db::driver::query::{Query, run};
 use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::filter::Filter;
 use crate::db::tables::stored::kind::RowKind;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::content::Received;
@@ -17,10 +18,6 @@ use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::IS_WAITING;
 use crate::db::values::status::MessageStatus::Dead;
 use crate::db::values::unidentified::Unidentified;
-
-/// The condition for the rows of the consumer `$1` and, unless it is NULL, of the type `$2`.
-pub(super) const OF_TYPE: &str =
-    "consumer_name = $1 AND ($2 IS NULL OR COALESCE(message_type, '') = $2)";
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
@@ -32,18 +29,15 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .await
     }
 
-    /// Counts a consumer's waiting messages, or those of one type. Also returns their highest id.
-    pub(crate) async fn count_waiting(
-        &mut self,
-        consumer: &str,
-        message_type: Option<&str>,
-    ) -> sqlx::Result<(u64, i64)> {
-        let select = format!(
-            "SELECT count(*), max(id) FROM {} WHERE {IS_WAITING} AND {OF_TYPE}",
-            self.table
-        );
-        let select = Query::<Db>::new(select).id(consumer).text(message_type);
-        let row = select.uncached().one(self.conn).await?;
+    /// Counts the matching waiting messages. Also returns their highest id.
+    pub(crate) async fn count_waiting(&mut self, filter: &Filter) -> sqlx::Result<(u64, i64)> {
+        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
+            format!(
+                "SELECT count(*), max(id) FROM {} WHERE {IS_WAITING}{matches}",
+                self.table
+            )
+        });
+        let row = select.one(self.conn).await?;
         Ok((row.integer(0)?, row.optional_integer(1)?.unwrap_or(0)))
     }
 
@@ -51,24 +45,21 @@ impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn cancel_batch(
         &mut self,
         consumer: &str,
-        message_type: Option<&str>,
+        filter: &Filter,
         ids: RangeInclusive<i64>,
     ) -> sqlx::Result<(u64, Option<i64>)> {
         self.lock_order(consumer).await?;
-        let select = Query::<Db>::new(format!(
-            "SELECT id FROM {} WHERE {IS_WAITING} AND {OF_TYPE} AND id BETWEEN {} AND {} \
-             ORDER BY id LIMIT {MAX_ROWS} {}",
-            self.table,
-            ids.start(),
-            ids.end(),
-            Db::FOR_UPDATE,
-        ));
-        let rows = select
-            .id(consumer)
-            .text(message_type)
-            .uncached()
-            .all(self.conn)
-            .await?;
+        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
+            format!(
+                "SELECT id FROM {} WHERE {IS_WAITING}{matches} AND id BETWEEN {} AND {} \
+                 ORDER BY id LIMIT {MAX_ROWS} {}",
+                self.table,
+                ids.start(),
+                ids.end(),
+                Db::FOR_UPDATE,
+            )
+        });
+        let rows = select.all(self.conn).await?;
         let (mut count, mut last) = (0, None);
         for row in until_time_is_up(&rows) {
             let id = row.integer(0)?;

@@ -340,7 +340,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
     }
 
     async fn outbox(&mut self, condition: &str) -> sqlx::Result<()> {
-        let from = outbox_by_cause(self.tables);
+        let from = outbox_by_cause(self.tables, self.filter);
         let kind = &format!("CASE WHEN status = {Sent} THEN 'sent' ELSE 'unsent' END");
         let select = Select {
             condition,
@@ -355,13 +355,19 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         };
         self.add(select).await?;
 
-        // A local message is found by its own id too, as it will be once it is stored.
         if self.filter.message_ids.is_none() {
             return Ok(());
         }
+        // A message is found by its own id too. No index covers that for the sent ones, so they are the last resort.
+        let unsent = format!("status <> {Sent}");
+        let condition = if self.records.is_empty() {
+            condition
+        } else {
+            &unsent
+        };
         self.add(Select {
             from: &self.tables.outbox,
-            condition: &format!("status <> {Sent} AND is_local = 1 AND caused_by IS NOT NULL"),
+            condition: &format!("{condition} AND caused_by <> message_id"),
             tenant: "tenant",
             published_id: "message_id",
             ..select
@@ -391,7 +397,7 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         let (from, condition, limit) = (select.from, select.condition, self.filter.page_size());
         let query = self.filter.query::<Db>(select.tenant, |matches| {
             let rows = match select.follows_causes {
-                true => with_local_messages::<Db>(from, matches),
+                true => with_local_messages::<Db>(from, self.filter, matches),
                 false => format!("{from} WHERE TRUE{matches}"),
             };
             format!("SELECT message_id, {columns} FROM {rows} AND {condition} LIMIT {limit}")

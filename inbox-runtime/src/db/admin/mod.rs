@@ -1,6 +1,7 @@
 //! The queries that only `Admin` uses. No delivery runs them.
 //!
-//! `address`, `audit`, `batch`, `find` and `outbox` have their own subjects. The others add methods to `StoredRows`.
+//! `address`, `audit`, `batch`, `erasure`, `find` and `outbox` have their own subjects. The others add methods to
+//! `StoredRows`.
 
 pub(super) mod address;
 pub(super) mod audit;
@@ -8,6 +9,7 @@ mod batch;
 pub(super) mod blocked;
 mod cancel;
 mod dead;
+pub(super) mod erasure;
 pub(super) mod find;
 mod lost;
 pub(super) mod outbox;

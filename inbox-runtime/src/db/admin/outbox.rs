@@ -7,6 +7,7 @@ use inbox_core::Envelope;
 
 use crate::db::driver::dialect::{Dialect, as_micros, has_id, only_if};
 use crate::db::driver::query::{Query, Row, changed};
+use crate::db::driver::time::microseconds;
 use crate::db::tables::filter::Filter;
 use crate::db::tables::outbox::plain;
 use crate::db::tables::outbox::record::unsent;
@@ -48,6 +49,9 @@ pub struct OutboxEntry {
     /// When the message was written. If a scheduled message has had to wait further, this is when its delay ended.
     #[serde(with = "crate::serde_time")]
     pub created_at: SystemTime,
+    /// When a scheduled message is due, or when a failed one is tried again. `None` if it waits for no time.
+    #[serde(with = "crate::serde_time")]
+    pub next_attempt_at: Option<SystemTime>,
     /// The number of failed attempts.
     pub attempts: u32,
     /// The error from the last attempt.
@@ -71,6 +75,7 @@ impl OutboxEntry {
             created_at: row
                 .optional_time("created_at_micros")?
                 .unwrap_or(SystemTime::UNIX_EPOCH),
+            next_attempt_at: row.optional_time("next_attempt_at_micros")?,
             attempts: row.integer("attempts")?,
             failure: row.optional_text("failure")?,
         })
@@ -85,16 +90,24 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         filter: &Filter,
     ) -> sqlx::Result<Vec<OutboxEntry>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
-        let select = Query::<Db>::new(format!(
-            "SELECT id, message_id, destination, is_local, blocked_key, {}, attempts, failure, tenant FROM {} \
-             WHERE {} LIMIT $2",
-            as_micros::<Db>("created_at"),
-            self.table,
-            state
-                .status()
-                .oldest_first(&format!("AND id > $1{}", filter.period::<Db>("created_at"))),
-        ));
-        let rows = select.integer(after).integer(limit).uncached();
+        let mut conditions = format!("AND id > {after}{}", filter.period::<Db>("created_at"));
+        if let Some(id) = filter.id {
+            conditions += &format!(" AND id = {id}");
+        }
+        if let Some(time) = filter.as_of.map(microseconds) {
+            // On SQLite, a plain row may have no valid time.
+            let written = Db::epoch_microseconds("created_at");
+            conditions += &format!(" AND COALESCE({written}, 0) <= {time}");
+        }
+        let [created, due] = ["created_at", "next_attempt_at"].map(as_micros::<Db>);
+        let rows = filter.query::<Db>("tenant", |matches| {
+            format!(
+                "SELECT id, message_id, destination, is_local, blocked_key, {created}, {due}, attempts, failure, tenant \
+                 FROM {} WHERE {} LIMIT {limit}",
+                self.table,
+                state.status().oldest_first(&format!("{conditions}{matches}")),
+            )
+        });
         rows.all(self.conn)
             .await?
             .iter()

@@ -5,7 +5,6 @@
 use std::fmt;
 
 use super::batch::MAX_ROWS;
-use super::cancel::OF_TYPE;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::has_id;
 use crate::db::driver::query::Query;
@@ -139,10 +138,13 @@ impl fmt::Display for ReassignReport {
 impl Reassignment {
     /// Builds a query for the rows that this selects. `sql` gets their condition.
     fn query<Db: Storing>(&self, sql: impl FnOnce(&str) -> String) -> Query<'_, Db> {
-        Query::new(sql(&format!("{OF_TYPE} AND source = $3")))
+        let [message_type, source] = ["COALESCE(message_type, '')", "source"].map(Db::exact);
+        let matches =
+            format!("consumer_name = $1 AND ($2 IS NULL OR {message_type} = $2) AND {source} = $3");
+        Query::new(sql(&matches))
             .id(&*self.consumer)
-            .text(self.message_type.as_deref())
-            .text(&*self.source)
+            .id(self.message_type.as_deref())
+            .id(&*self.source)
             .uncached()
     }
 }

@@ -12,6 +12,7 @@ use crate::db::tables::filter::Filter;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
+use crate::wording::quoted;
 
 /// The id and the reason of a rerun. Neither may be blank.
 ///
@@ -127,7 +128,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         );
         let RerunRequest { id, reason } = request;
         let action = FailureText::new(format!(
-            "rerun {id:?} of processed messages, because {reason} ({filter})"
+            "rerun {} of processed messages, because {reason} ({filter})",
+            quoted(id)
         ));
         Query::<Db>::new(upsert)
             .id(id)

@@ -125,7 +125,7 @@ impl Subscriptions {
 }
 
 /// Builds a query. `sql` gets the filter's conditions, each preceded by ` AND `.
-fn query<'f, Db: Dialect>(
+pub(super) fn query<'f, Db: Dialect>(
     tables: &TableNames,
     filter: &'f Filter,
     sql: impl FnOnce(&str) -> String,
@@ -190,9 +190,18 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
 
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Lists the heads that block their keys, then the other messages in the order of the due index, and then those
-    /// that are behind another message.
+    /// that are behind another message. Those positions change all the time, so a list with `after` goes by id.
     pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
         let (tables, size) = (Db::table_names(self.statements), filter.page_size());
+        let select = self.select_entries("id, message_id, ordering_key");
+        if let Some(after) = filter.after {
+            let page = query::<Db>(tables, filter, |matches| {
+                format!(
+                    "{select} WHERE {IS_WAITING}{matches} AND id > {after} ORDER BY id LIMIT {size}"
+                )
+            });
+            return page.all(self.conn).await?.iter().map(entry).collect();
+        }
         let heads = query::<Db>(tables, filter, |matches| {
             format!(
                 "{} ORDER BY since LIMIT {size}",
@@ -203,10 +212,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let heads: sqlx::Result<Vec<_>> = heads.iter().map(|row| row.integer("id")).collect();
         // No row has the id 0. The negation of an empty list would match nothing.
         let heads = has_id(heads?.into_iter().chain([0]));
-        let (select, mut entries) = (
-            self.select_entries("id, message_id, ordering_key"),
-            Vec::new(),
-        );
+        let mut entries = Vec::new();
         // The last two queries repeat the condition and the order of an index.
         for (status, order) in [
             (

@@ -93,6 +93,12 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Returns a literal to compare with a text column.
     fn text_literal(text: &str) -> String;
 
+    /// Returns a text expression in a form for which `=` does not ignore trailing spaces.
+    #[must_use]
+    fn exact(text: &str) -> String {
+        text.to_owned()
+    }
+
     /// Returns an expression that joins texts, and is NULL if any of them is.
     #[must_use]
     fn concat(parts: &[&str]) -> String {

@@ -91,6 +91,10 @@ impl Dialect for MySql {
         binary(text)
     }
 
+    fn exact(text: &str) -> String {
+        format!("CAST({text} AS BINARY)")
+    }
+
     fn concat(parts: &[&str]) -> String {
         format!("CONCAT({})", parts.join(", "))
     }

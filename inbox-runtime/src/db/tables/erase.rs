@@ -116,9 +116,15 @@ impl Erasable {
                 &*format!("{emptied}, failure = '', cause = NULL"),
                 IS_CLOSED_LETTER,
             ),
-            Self::Messages => (&*format!("{emptied}, last_error = NULL"), IS_OVER),
+            // A row needs its key until that has advanced, which sets `done_at`.
+            Self::Messages => (
+                &*format!(
+                    "{emptied}, last_error = NULL, ordering_key = CASE WHEN done_at IS NULL THEN ordering_key END"
+                ),
+                IS_OVER,
+            ),
             Self::Outbox => (
-                &*format!("{emptied}, failure = NULL"),
+                &*format!("{emptied}, failure = NULL, ordering_key = NULL"),
                 &*format!("status = {Sent}"),
             ),
             Self::Steps => ("result = $1", "TRUE"),
@@ -173,9 +179,13 @@ impl Erasable {
         };
         filter.query(tenant, |matches| {
             let rows = match self {
-                Self::DeadLetters | Self::Messages => with_local_messages::<Db>(table, matches),
-                Self::Steps | Self::Attempts => of_local_messages_too::<Db>(table, tables, matches),
-                Self::Outbox => format!("{} WHERE TRUE{matches}", outbox_by_cause(tables)),
+                Self::DeadLetters | Self::Messages => {
+                    with_local_messages::<Db>(table, filter, matches)
+                }
+                Self::Steps | Self::Attempts => {
+                    of_local_messages_too::<Db>(table, tables, filter, matches)
+                }
+                Self::Outbox => by_cause_or_own_id(tables, filter, matches),
             };
             format!("SELECT {columns} FROM {rows} AND {has_content} LIMIT {limit}")
         })
@@ -184,37 +194,63 @@ impl Erasable {
 
 /// Returns the SQL after FROM for the messages or dead letters that meet a filter's conditions, and for the local
 /// messages that such messages have published. It ends with a WHERE clause.
-pub(in crate::db) fn with_local_messages<Db: Dialect>(table: &str, matches: &str) -> String {
+pub(in crate::db) fn with_local_messages<Db: Dialect>(
+    table: &str,
+    filter: &Filter,
+    matches: &str,
+) -> String {
     format!(
         "{table} JOIN ( \
-             SELECT id AS found_id FROM {table} WHERE TRUE{matches} \
+             SELECT id AS found_id FROM {table} WHERE TRUE{own} \
              UNION SELECT id FROM (SELECT id, message_id, {tenant} AS tenant FROM ( \
                  SELECT id, caused_by AS message_id FROM {table} WHERE caused_by IS NOT NULL) AS causes) AS published \
              WHERE TRUE{matches} \
          ) AS selected ON id = selected.found_id WHERE TRUE",
+        own = filter.unless_by_cause(matches),
         tenant = Db::TENANT_OF_ID,
     )
 }
 
 /// Like [`with_local_messages`], for a table whose rows belong to a consumer's message.
-fn of_local_messages_too<Db: Dialect>(table: &str, tables: &TableNames, matches: &str) -> String {
-    let [messages, letters] =
-        [&tables.messages, &tables.dead_letters].map(|it| with_local_messages::<Db>(it, matches));
+fn of_local_messages_too<Db: Dialect>(
+    table: &str,
+    tables: &TableNames,
+    filter: &Filter,
+    matches: &str,
+) -> String {
+    let own = filter.unless_by_cause(matches);
+    let [messages, letters] = [&tables.messages, &tables.dead_letters]
+        .map(|it| with_local_messages::<Db>(it, filter, matches));
     format!(
         "{table} JOIN ( \
-             SELECT message_id AS owner_id, consumer_name AS owner FROM {table} WHERE TRUE{matches} \
+             SELECT message_id AS owner_id, consumer_name AS owner FROM {table} WHERE TRUE{own} \
              UNION SELECT message_id, consumer_name FROM {messages} \
              UNION SELECT message_id, consumer_name FROM {letters} \
          ) AS owners ON message_id = owners.owner_id AND consumer_name = owners.owner WHERE TRUE"
     )
 }
 
+/// Like [`with_local_messages`], for the outbox.
+fn by_cause_or_own_id(tables: &TableNames, filter: &Filter, matches: &str) -> String {
+    let (table, by_cause) = (&tables.outbox, outbox_by_cause(tables, filter));
+    match filter.message_ids {
+        None => format!("{by_cause} WHERE TRUE{matches}"),
+        Some(_) => format!(
+            "{table} JOIN ( \
+                 SELECT id AS found_id FROM {by_cause} WHERE TRUE{matches} \
+                 UNION SELECT id FROM {table} WHERE TRUE{matches} \
+             ) AS selected ON id = selected.found_id WHERE TRUE"
+        ),
+    }
+}
+
 /// Returns the outbox with each row's cause as its `message_id`. A row without a cause keeps its own id.
-pub(in crate::db) fn outbox_by_cause(tables: &TableNames) -> String {
+pub(in crate::db) fn outbox_by_cause(tables: &TableNames, filter: &Filter) -> String {
     format!(
         "(SELECT COALESCE(caused_by, message_id) AS message_id, message_id AS published_id, id, destination, status, \
-         tenant, erased_at, failure, created_at, sent_at FROM {}) AS published",
-        tables.outbox
+         tenant, erased_at, failure, created_at, sent_at FROM {} WHERE caused_by IS NOT NULL OR (TRUE{})) AS published",
+        tables.outbox,
+        filter.unless_by_cause(""),
     )
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::SystemTime;
 
+use inbox_core::__internal::stored_id;
+
 use crate::db::driver::dialect::{Dialect, list};
 use crate::db::driver::query::Query;
 use crate::db::driver::time::microseconds;
@@ -42,6 +44,9 @@ pub struct Filter {
     pub(in crate::db) message_ids: Option<BTreeMap<String, String>>,
     /// Whether the ids already have their scopes. A bulk action resolves them once, because it removes its matches.
     pub(in crate::db) is_resolved: bool,
+    /// The stored ids of local messages. Only the messages that they have published are selected.
+    pub(in crate::db) causes: Option<Vec<String>>,
+    pub(in crate::db) containing: Option<String>,
     pub(in crate::db) state: Option<DeadLetterState>,
     pub(in crate::db) waiting_state: Option<WaitingState>,
     /// The key, and the bounds of its stored forms with a tenant.
@@ -51,7 +56,7 @@ pub struct Filter {
     pub(in crate::db) as_of: Option<SystemTime>,
     pub(in crate::db) oldest_first: bool,
     pub(in crate::db) after: Option<i64>,
-    pub(in crate::db) limit: Option<u32>,
+    pub(crate) limit: Option<u32>,
 }
 
 /// Whether a dead letter has been replayed or discarded.
@@ -84,7 +89,7 @@ impl Filter {
         Self::default()
     }
 
-    /// Selects the waiting message with this row id.
+    /// Selects the waiting message or the outbox message with this row id.
     ///
     /// # Examples
     ///
@@ -143,7 +148,7 @@ impl Filter {
         self
     }
 
-    /// Selects the dead letters from one source.
+    /// Selects the dead letters or the waiting messages from one source.
     ///
     /// # Examples
     ///
@@ -157,7 +162,7 @@ impl Filter {
         self
     }
 
-    /// Selects the outbox messages that were sent to one destination.
+    /// Selects the outbox messages for one destination.
     ///
     /// # Examples
     ///
@@ -199,7 +204,7 @@ impl Filter {
         self
     }
 
-    /// Selects the messages of one type.
+    /// Selects the messages of one type. An empty name selects those without a type.
     ///
     /// # Examples
     ///
@@ -239,6 +244,20 @@ impl Filter {
                 .map(with_bound)
                 .collect(),
         );
+        self
+    }
+
+    /// Selects the audit entries whose operator or action contains this text, such as a consumer or a message id.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::admin::Filter;
+    /// let filter = Filter::new().containing("order-17");
+    /// ```
+    #[must_use]
+    pub fn containing(mut self, text: impl Into<String>) -> Self {
+        self.containing = Some(as_stored(text));
         self
     }
 
@@ -322,7 +341,7 @@ impl Filter {
     }
 
     /// Excludes messages that failed or were processed after `time`, by the database's clock. A waiting message is
-    /// excluded if it was received or first failed after that time.
+    /// excluded if it was received or first failed after that time, and an outbox message if it was written or sent.
     ///
     /// Pass [`Admin::now`](crate::admin::Admin::now) before you show a count and ask for confirmation. The action then
     /// leaves newer entries alone.
@@ -452,10 +471,44 @@ impl Filter {
         self.reason.is_some() || self.cause.is_some()
     }
 
+    /// Creates a filter for the messages that these local messages have published. It takes their stored ids.
+    pub(crate) fn published_by(causes: &[String]) -> Self {
+        Self {
+            causes: Some(causes.to_vec()),
+            ..Self::default()
+        }
+    }
+
+    /// Returns `matches`, or conditions that no row meets if the filter selects rows only through their cause.
+    pub(in crate::db) const fn unless_by_cause<'m>(&self, matches: &'m str) -> &'m str {
+        match self.causes {
+            Some(_) => " AND FALSE",
+            None => matches,
+        }
+    }
+
+    /// Returns `true` if a message meets the conditions on ids and tenants.
+    pub(crate) fn includes_message(&self, id: &str, tenant: Option<&str>) -> bool {
+        let has_id = |ids: &BTreeMap<_, _>| ids.contains_key(id);
+        let is_cause = |ids: &Vec<String>| ids.iter().any(|it| *it == stored_id(id, tenant));
+        self.message_ids.as_ref().is_none_or(has_id)
+            && self.causes.as_ref().is_none_or(is_cause)
+            && self.tenant.as_deref().is_none_or(|it| Some(it) == tenant)
+    }
+
+    pub(crate) const fn names_row(&self) -> bool {
+        self.id.is_some()
+    }
+
+    /// Returns the message ids, with their scopes if they are resolved.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &str> {
+        let ids = self.message_ids.iter().flat_map(BTreeMap::keys);
+        ids.map(String::as_str)
+    }
+
     /// Returns the message ids that may lack their scope.
     pub(crate) fn unresolved_ids(&self) -> impl Iterator<Item = &str> {
-        let ids = self.message_ids.as_ref().filter(|_| !self.is_resolved);
-        ids.into_iter().flat_map(BTreeMap::keys).map(String::as_str)
+        self.ids().filter(|_| !self.is_resolved)
     }
 
     /// Replaces the unresolved ids, if there are any.
@@ -506,13 +559,15 @@ impl Filter {
             values.push(value);
             format!("${}", values.len())
         };
+        let [source, destination, message_type] =
+            ["source", "destination", "COALESCE(message_type, '')"].map(Db::exact);
         for (column, value) in [
             ("consumer_name", self.consumer.as_deref()),
-            ("source", self.source.as_deref()),
-            ("destination", self.destination.as_deref()),
+            (&source, self.source.as_deref()),
+            (&destination, self.destination.as_deref()),
             ("reason", self.reason.map(DeadLetterReason::as_str)),
             ("cause", self.cause.as_deref()),
-            ("message_type", self.message_type.as_deref()),
+            (&message_type, self.message_type.as_deref()),
         ] {
             if let Some(value) = value {
                 conditions += &format!(" AND {column} = {}", bind(value));
@@ -539,6 +594,14 @@ impl Filter {
                 conditions += &format!(" AND ({})", ranges.join(" OR "));
             }
         }
+        if let Some(ids) = &self.causes {
+            let ids = list(ids, |id| Db::text_literal(id));
+            conditions += &format!(" AND message_id IN ({ids})");
+        }
+        if let Some(text) = &self.containing {
+            let (entry, text) = (Db::concat(&["actor", "' '", "action"]), bind(text));
+            conditions += &format!(" AND length(replace({entry}, {text}, '')) < length({entry})");
+        }
         let query = Query::new(sql(&conditions)).uncached();
         values.into_iter().fold(query, Query::id)
     }
@@ -558,6 +621,8 @@ impl Filter {
             message_type,
             message_ids,
             is_resolved: _,
+            causes: _,
+            containing,
             state,
             waiting_state,
             ordering_key,
@@ -578,6 +643,7 @@ impl Filter {
             ("as_of", time(as_of).into()),
             ("cause", cause.as_deref().into()),
             ("consumer", consumer.as_deref().into()),
+            ("containing", containing.as_deref().into()),
             ("destination", destination.as_deref().into()),
             ("id", (*id).into()),
             ("limit", (*limit).into()),

@@ -576,9 +576,11 @@ fn ending(message: &Message<'_>, reason: DeadLetterReason) -> MessageStatus {
 }
 
 fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
-    message
-        .counters
-        .record_dead_letter(letter.reason, letter.text.as_str());
+    message.counters.record_dead_letter(
+        letter.reason,
+        letter.text.as_str(),
+        letter.key().map(|(_, id)| id),
+    );
     let ending = message.stored_row().map(|_| ending(message, letter.reason));
     log_dead_letter(letter, ending.map(|it| it == MessageStatus::Stopped));
 }

@@ -197,7 +197,7 @@ fn postpone<Db: InboxDatabase>(
                 "the handler's transaction keeps conflicting with another, which does not count as an attempt; if the \
                  handler also writes through a pool, it may be waiting for its own lock"
             );
-            handler.counters.activity.record_error(failure);
+            handler.counters.activity.record_error(failure, None);
             delay = delay.max(handler.retry.after_failure(1));
         }
         Fault::Connection => alerts.report_fault(

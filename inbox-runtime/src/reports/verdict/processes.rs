@@ -8,7 +8,7 @@ use crate::db::Timestamped;
 use crate::observe::{Alert, AlertDetail, AlertKind, Subject, stale_verdict};
 use crate::reports::documents::{ProcessReport, elapsed};
 use crate::settings::is_same_queue;
-use crate::wording::span;
+use crate::wording::{quoted, span};
 
 #[cfg(test)]
 mod tests;
@@ -214,7 +214,7 @@ pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
             for &(name, message_type) in own.difference(others) {
                 // A handler for all types takes this one too.
                 if !others.contains(&(name, None)) {
-                    let what = message_type.map_or("all types".to_owned(), |it| format!("{it:?}"));
+                    let what = message_type.map_or("all types".to_owned(), quoted);
                     missing
                         .entry(name)
                         .or_default()

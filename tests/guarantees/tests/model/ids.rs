@@ -137,7 +137,7 @@ mod slow {
                 (0, Some(one)) => letters.replay(one.id).await.map(drop),
                 (1, Some(one)) => letters.discard(one.id).await,
                 (2, _) => messages
-                    .dead_letter_all("billing", None, drop)
+                    .dead_letter_all(&Filter::new().consumer("billing"), drop)
                     .await
                     .map(drop),
                 (3, _) => messages.retry_now(&all, drop).await.map(drop),

@@ -452,7 +452,11 @@ impl<Db: TestDatabase> System<Db> {
             Forget => letters.forget(own_letter().await).await?,
             Cancel => messages.dead_letter(own_row().await).await?,
             Skip => messages.skip(own_row().await).await?,
-            Erase => _ = admin.erase(&filter.all_consumers()).await?,
+            Erase => match admin.erase(&filter.all_consumers()).await {
+                // Another message may wait without an id.
+                Ok(_) | Err(AdminError::PartlyErased { .. }) => {}
+                Err(error) => return Err(error),
+            },
             Pause => _ = admin.pause(consumer).await?,
             Resume => _ = admin.resume(consumer).await?,
             Resend => _ = admin.outbox().resend(&Filter::new(), drop).await?,

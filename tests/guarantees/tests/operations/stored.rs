@@ -348,7 +348,7 @@ on_each_database_tiered!(
             (&*again.record.by, &*again.record.reason),
             ("ada", REQUEST.reason)
         );
-        let log = admin.audit_log(10).await.unwrap();
+        let log = admin.audit_log(&Filter::new()).await.unwrap().entries;
         let first = log
             .iter()
             .find(|entry| entry.action.contains(REQUEST.reason))
@@ -528,7 +528,12 @@ on_each_database_tiered!(
             .rerun(&Filter::new().all_consumers(), REQUEST, |_| {})
             .await
             .unwrap();
-        admin.as_operator("bob").outbox().retry_all().await.unwrap();
+        admin
+            .as_operator("bob")
+            .outbox()
+            .retry_all(&Filter::new())
+            .await
+            .unwrap();
         sandbox
             .run(&format!(
                 "UPDATE inbox_audit SET started_at = {}",
@@ -541,7 +546,7 @@ on_each_database_tiered!(
             .discard(7)
             .await
             .unwrap_err();
-        let log = admin.audit_log(10).await.unwrap();
+        let log = admin.audit_log(&Filter::new()).await.unwrap().entries;
         assert_eq!(
             Vec::from_iter(log.iter().map(|entry| &*entry.by)),
             ["grace", "ada"]

@@ -189,15 +189,16 @@ on_each_database!(
             .await;
         let alert = until_listed(sandbox, 1, AlertKind::Overdue).await.text();
         for command in [
-            "reassign --consumer books --source books --type Refunded --to-type NAME",
-            "inbox waiting dead-letter --consumer books --type Refunded",
+            "reassign --consumer books --source books --type=Refunded --to-type NAME",
+            "inbox waiting dead-letter --consumer books --type=Refunded",
         ] {
             assert!(alert.contains(command), "{alert}");
         }
         assert_eq!(sandbox.ledger_total().await, 0, "the key is in order");
 
         let messages = sandbox.admin().await.messages();
-        let retiring = messages.dead_letter_all("books", Some("Refunded"), drop);
+        let retired = Filter::new().consumer("books").message_type("Refunded");
+        let retiring = messages.dead_letter_all(&retired, drop);
         assert_eq!(retiring.await.unwrap(), 2);
         sandbox.until_count(1, "ledger").await;
         running.stop().await;

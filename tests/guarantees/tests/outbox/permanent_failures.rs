@@ -157,7 +157,15 @@ on_each_database_tiered!(
             .await;
 
         producer.post.recover();
-        assert_eq!(producer.outbox().await.retry_all().await.unwrap(), 1);
+        assert_eq!(
+            producer
+                .outbox()
+                .await
+                .retry_all(&Filter::new())
+                .await
+                .unwrap(),
+            1
+        );
         producer.post.expect(&["a-2", "a-1"]).await;
         running.stop().await;
     }

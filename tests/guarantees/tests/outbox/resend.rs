@@ -132,7 +132,7 @@ on_each_database_tiered!(
             .await
             .unwrap();
         producer.until_rows(1, "status = 'dead'").await;
-        assert_eq!(outbox.retry_all().await.unwrap(), 1);
+        assert_eq!(outbox.retry_all(&Filter::new()).await.unwrap(), 1);
         producer
             .until_rows(1, "status = 'dead' AND attempts = 2")
             .await;

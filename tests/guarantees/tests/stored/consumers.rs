@@ -9,6 +9,8 @@ use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Place, SourceConfig};
 
+use inbox_runtime::admin::Filter;
+
 use crate::fleet::{AUDIT, Fleet, HOUR, INLINE, ORDERED, STORED, ids, message, several_polls};
 
 on_each_database_tiered!(
@@ -94,7 +96,7 @@ on_each_database_tiered!(
             assert_eq!(changed().await.unwrap_err(), refused);
         }
         assert!(
-            admin.audit_log(1).await.unwrap()[0]
+            admin.audit_log(&Filter::new()).await.unwrap().entries[0]
                 .action
                 .contains("accept the id rules")
         );

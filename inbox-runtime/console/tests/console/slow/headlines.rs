@@ -161,7 +161,8 @@ async fn a_field_is_renamed_during_a_backlog() {
     let causes = Client::default()
         .get(&format!("{}?view=causes", serve(&sandbox.pool).await))
         .await;
-    assert!(!causes.text().contains('`'), "{}", causes.text());
+    let error = "missing field `amount`";
+    assert!(causes.text().contains(error), "{}", causes.text());
     running.stop().await;
 }
 

@@ -181,7 +181,7 @@ fn mark_sent<Db: Dialect>() -> String {
 
 /// Returns the condition that the time from a row's first sending to its last one overlaps the filter's period.
 fn was_sent<Db: Dialect>(filter: &Filter) -> String {
-    let mut condition = match filter.until {
+    let mut condition = match filter.until.into_iter().chain(filter.as_of).min() {
         Some(until) => format!(
             "COALESCE(first_sent_at, sent_at) < {}",
             time_literal::<Db>(until)

@@ -85,7 +85,7 @@ impl<'a> DeadLetter<'a> {
     }
 
     /// Returns the consumer and the id, if the message has both.
-    pub(in crate::db) fn key(&self) -> Option<(&'a str, StoredId<'a>)> {
+    pub(crate) fn key(&self) -> Option<(&'a str, StoredId<'a>)> {
         self.consumer.zip(self.valid_id())
     }
 

@@ -87,7 +87,10 @@ async fn assert_readable<Db: TestDatabase>(sandbox: &Sandbox<Db>, admin: &Admin<
     assert!(!status.processes.is_empty());
     admin.history("billing", Period::Day).await.unwrap();
     assert_eq!(admin.consumers().await.unwrap().len(), 7);
-    assert_eq!(admin.audit_log(100).await.unwrap().len(), 6);
+    assert_eq!(
+        admin.audit_log(&Filter::new()).await.unwrap().entries.len(),
+        6
+    );
 
     let (all, stored) = (Filter::new(), admin.messages());
     let letters = admin.dead_letters();
@@ -142,7 +145,7 @@ async fn upgrade_and_process<Db: Handlers>() {
     let all = Filter::new().all_consumers();
     admin.resume("books").await.unwrap();
     admin.messages().retry_now(&all, drop).await.unwrap();
-    admin.outbox().retry_all().await.unwrap();
+    admin.outbox().retry_all(&Filter::new()).await.unwrap();
     let letters = admin.dead_letters();
     for entry in letters.list(&all).await.unwrap().entries {
         match &*entry.reason.to_string() {

@@ -17,7 +17,8 @@ async fn slow_rows_are_dead_lettered_in_separate_transactions() {
     fleet.sandbox.run(slow).await;
 
     let messages = fleet.sandbox.admin().await.messages();
-    let canceling = messages.dead_letter_all("billing", None, drop);
+    let billing = Filter::new().consumer("billing");
+    let canceling = messages.dead_letter_all(&billing, drop);
     assert_eq!(canceling.await.unwrap(), 3);
     let transactions = "SELECT count(DISTINCT xmin::text) FROM inbox_messages";
     assert_eq!(fleet.sandbox.number(transactions).await, 3);

@@ -1,0 +1,205 @@
+//! An erasure leaves nothing of a message in any table, or says what it has left.
+
+use std::time::Duration;
+
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, on_each_database_tiered, order,
+};
+use inbox_runtime::admin::Filter;
+use inbox_runtime::{Envelope, HandlerError, MessageId, Place, SourceConfig, Tx, inbox_handler};
+
+use crate::cli::{asked, inbox, url_of};
+use crate::dashboard::serve;
+
+/// Searches every column of every table of the inbox, and returns the tables with `marker`, without their prefix.
+pub(crate) async fn leaks<Db: TestDatabase>(sandbox: &Sandbox<Db>, marker: &str) -> Vec<String> {
+    let hex = String::from_iter(marker.bytes().map(|byte| format!("{byte:02x}")));
+    let columns = match <Db as sqlx::Database>::NAME {
+        "SQLite" => {
+            "SELECT t.name || ' ' || c.name FROM sqlite_schema AS t, pragma_table_info(t.name) AS c"
+        }
+        "MySQL" => {
+            "SELECT CAST(CONCAT(table_name, ' ', column_name) AS CHAR) FROM information_schema.columns WHERE table_schema = DATABASE()"
+        }
+        _ => {
+            "SELECT table_name || ' ' || column_name FROM information_schema.columns WHERE table_schema = 'public'"
+        }
+    };
+    let mut tables = Vec::new();
+    for name in sandbox.texts(columns).await {
+        let Some((table, column)) = name
+            .strip_prefix("inbox_")
+            .and_then(|it| it.split_once(' '))
+        else {
+            continue;
+        };
+        let condition = match <Db as sqlx::Database>::NAME {
+            "PostgreSQL" => format!("t.{column}::text ~ '{marker}|{hex}'"),
+            _ => format!("instr(t.{column}, '{marker}') > 0"),
+        };
+        if sandbox
+            .count(&format!("inbox_{table} AS t WHERE {condition}"))
+            .await
+            > 0
+        {
+            tables.push(table.to_owned());
+        }
+    }
+    tables.sort();
+    tables.dedup();
+    tables
+}
+
+fn of(account: &str, id: &str) -> Envelope {
+    order(id).with_body(format!(r#"{{"account":"{account}","amount":3}}"#))
+}
+
+on_each_database_tiered!(
+    /// Passes an order on through as many local messages as its amount says, and then to the broker.
+    #[inbox_handler(consumer = "books", mode = "stored", order_by = "key")]
+    async fn pass_on(mut order: OrderPlaced, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        order.amount -= 1;
+        match order.amount {
+            0 => tx.publish("receipts", &order).key(&order.account).await?,
+            _ => {
+                tx.publish("books", &order)
+                    .key(&order.account)
+                    .local()
+                    .await?
+            }
+        };
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "billing", from = "orders")]
+    async fn charge(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        if id.as_str().starts_with("bad") {
+            return Err(HandlerError::reject(format!("{} is closed", order.account)));
+        }
+        Ok(Db::bill(tx, &order, id.as_str()).await?)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_erasure_follows_every_hop_and_a_published_id() {
+        let sandbox = &Db::fresh(10).await;
+        let orders = SourceConfig::new(sandbox.broker.queue("orders")).id_scope("shop");
+        let service = sandbox
+            .builder()
+            .source("orders", orders)
+            .source("books", SourceConfig::local());
+        let service = service
+            .register(pass_on::handler())
+            .relay(sandbox.broker.clone());
+        let running = service.fast_polls().start().await;
+        for (account, id) in [("ada-secret", "m-1"), ("bob-secret", "m-2")] {
+            sandbox.publish(of(account, id).key(account));
+        }
+        sandbox
+            .until_count(2, "inbox_outbox WHERE status = 'sent'")
+            .await;
+        sandbox
+            .until_count(0, "inbox_messages WHERE done_at IS NULL")
+            .await;
+        running.stop().await;
+        let url = &url_of(sandbox);
+
+        assert_eq!(
+            asked(url, "erase m-1 --all-consumers --yes", 0).await["changed"],
+            4
+        );
+        assert_eq!(leaks(sandbox, "ada-secret").await, [""; 0]);
+        assert_eq!(leaks(sandbox, "bob-secret").await, ["messages", "outbox"]);
+
+        let (admin, padded) = (sandbox.admin().await, Filter::new().message_ids([" m-2 "]));
+        assert_ne!(admin.find(&padded).await.unwrap(), []);
+        let sent = sandbox
+            .texts("SELECT message_id FROM inbox_outbox WHERE erased_at IS NULL")
+            .await;
+        assert_eq!(
+            asked(url, &format!("find {}", sent[0]), 0).await["records"][0]["state"],
+            "sent"
+        );
+        inbox(url, &format!("erase {} --all-consumers --yes", sent[0]), 0).await;
+        assert_eq!(leaks(sandbox, "bob-secret").await, ["messages"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_erasure_lists_the_rows_that_have_no_id_until_they_are_gone() {
+        let sandbox = &Db::fresh(10).await;
+        let deploy = |failure: Option<fn() -> HandlerError>| {
+            let source = SourceConfig::new(sandbox.broker.queue("orders"))
+                .id(Place::IdProperty)
+                .unordered();
+            let source = source.transform(move |it: Envelope| async move {
+                failure.map_or(Ok(it), |new| Err(new()))
+            });
+            let service = sandbox
+                .builder()
+                .source("orders", source)
+                .register(charge::handler());
+            service.report_interval(None).fast_polls().start()
+        };
+        let (url, erase) = (&url_of(sandbox), "erase m-1 --all-consumers --yes");
+        let is_left = async |text: &str| {
+            let result = inbox(url, erase, 1).await;
+            assert!(
+                result.contains("may be left") && result.contains(text),
+                "{result}"
+            );
+            assert_ne!(leaks(sandbox, "ada-secret").await, [""; 0]);
+        };
+        let running = deploy(Some(|| {
+            HandlerError::retry_after(Duration::from_hours(1), "no key")
+        }))
+        .await;
+        sandbox.deliver(of("ada-secret", "m-1")).await;
+        running.stop().await;
+        is_left("`inbox waiting show 1`").await;
+        inbox(url, "waiting dead-letter 1 --yes", 0).await;
+        let remedy = "dead-letters discard 1 --forget";
+        is_left(remedy).await;
+
+        inbox(url, "dead-letters replay 1", 0).await;
+        let running = deploy(None).await;
+        sandbox.until_count(1, "ledger").await;
+        sandbox.until_count(0, "inbox_messages").await;
+        running.stop().await;
+        is_left(remedy).await;
+        let page =
+            crate::results::submit(&serve(&sandbox.pool).await, "action=erase&message_id=m-1")
+                .await;
+        assert!(
+            page.contains("Partly erased") && page.contains(remedy),
+            "{page}"
+        );
+        inbox(url, &format!("{remedy} --yes"), 0).await;
+        inbox(url, erase, 0).await;
+        assert_eq!(leaks(sandbox, "ada-secret").await, [""; 0]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_erasure_names_a_last_error_only_if_it_is_that_of_its_message() {
+        let sandbox = &Db::fresh(10).await;
+        let service = sandbox.inbox().register(charge::handler());
+        let running = service
+            .report_interval(Duration::from_millis(100))
+            .start()
+            .await;
+        sandbox.deliver(of("bob-secret", "m-2")).await;
+        sandbox.deliver(of("ada-secret", "bad-1")).await;
+        running.stop().await;
+        let url = &url_of(sandbox);
+        inbox(url, "dead-letters discard 1 --yes", 0).await;
+
+        inbox(url, "erase m-2 --all-consumers --yes", 0).await;
+        let result = asked(url, "erase bad-1 --all-consumers --yes", 1).await;
+        assert_eq!(result["changed"], 1);
+        let left = result["left"][0].as_str().unwrap();
+        assert!(left.contains("last error of `billing`"), "{result}");
+        assert_eq!(leaks(sandbox, "ada-secret").await, ["reports"]);
+    }
+);

@@ -1,0 +1,129 @@
+//! Finds the data that an erasure could not reach, because nothing proves that it is the selected message's.
+
+use std::collections::BTreeSet;
+
+use super::erase::Selection;
+use super::{Admin, AdminError, Filter, Role};
+use crate::db::{InboxDatabase, unidentified_rows};
+use crate::observe::AlertKind;
+use crate::reports::documents::ProcessReport;
+use crate::wording::{quoted, shell_word};
+
+/// The number of rows that are listed from each table.
+const MAX_LISTED: usize = 20;
+
+/// The alerts that quote the error of a message, without saying of which.
+const QUOTING: [AlertKind; 6] = [
+    AlertKind::Failing,
+    AlertKind::BreakerOpen,
+    AlertKind::SourceHeld,
+    AlertKind::HandlerFault,
+    AlertKind::NotStored,
+    AlertKind::TransformFailed,
+];
+
+impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
+    /// Takes the filter as the operator `typed` it.
+    pub(super) async fn check_nothing_left(
+        &self,
+        typed: &Filter,
+        selection: &Selection,
+        erased: u64,
+    ) -> Result<(), AdminError> {
+        let mut left = self.namesakes(typed, &selection.messages).await?;
+        left.extend(self.unidentified(&selection.messages).await?);
+        let reports = self.reports::<ProcessReport>(u32::MAX).await?;
+        let quotes = reports.iter().flat_map(|it| quotes(&it.report, selection));
+        left.extend(BTreeSet::from_iter(quotes));
+        match left.is_empty() {
+            true => Ok(()),
+            false => Err(AdminError::PartlyErased { erased, left }),
+        }
+    }
+
+    /// Describes the messages that a search for the same id lists too.
+    async fn namesakes(&self, typed: &Filter, erased: &Filter) -> Result<Vec<String>, AdminError> {
+        let (all, mut left) = (self.in_every_scope(typed).await?, Vec::new());
+        let tenant = typed.selected_tenant();
+        let option = tenant.map(|it| format!(" --tenant={}", shell_word(it)));
+        for id in all.ids().filter(|id| !erased.includes_message(id, tenant)) {
+            let (messages, later) = (typed.with_resolved_ids([id.to_owned()]), Vec::new());
+            if self
+                .count_with_content(&Selection { messages, later })
+                .await?
+                > 0
+            {
+                left.push(format!(
+                    "{} is a separate message; to erase it too, run `inbox erase {} --all-consumers{}`",
+                    quoted(id),
+                    shell_word(id),
+                    option.as_deref().unwrap_or_default(),
+                ));
+            }
+        }
+        Ok(left)
+    }
+
+    async fn unidentified(&self, filter: &Filter) -> Result<Vec<String>, AdminError> {
+        let reading = self.read(|conn, statements| {
+            Box::pin(unidentified_rows::<Db>(
+                conn,
+                *statements,
+                filter,
+                MAX_LISTED + 1,
+            ))
+        });
+        let [waiting, letters] = reading.await?.map(|ids| {
+            let listed = Vec::from_iter(ids.iter().take(MAX_LISTED).map(i64::to_string));
+            let others = ids.get(MAX_LISTED).map_or("", |_| " and others");
+            Some((listed.join(", ") + others, *ids.first()?))
+        });
+        let waiting = waiting.map(|(ids, first)| {
+            format!(
+                "waiting messages without an id may hold the data ({ids}); let them run, or check each one, as with \
+                 `inbox waiting show {first}`"
+            )
+        });
+        let letters = letters.map(|(ids, first)| {
+            format!(
+                "dead letters whose id or tenant is unknown may hold the data ({ids}); check each one, and delete those \
+                 that do, as with `inbox dead-letters discard {first} --forget`"
+            )
+        });
+        Ok(Vec::from_iter(waiting.into_iter().chain(letters)))
+    }
+}
+
+/// Describes the errors in a report that may quote a selected message. A running process would write them again.
+fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
+    let may_be_selected = |id: &Option<String>, tenant: &Option<String>| {
+        let includes = |id| {
+            selection
+                .all()
+                .any(|it| it.includes_message(id, tenant.as_deref()))
+        };
+        id.as_deref().is_none_or(includes)
+    };
+    let mut texts = Vec::new();
+    for (name, own) in &report.consumers {
+        let (last, overdue) = (own.last_error.as_ref(), own.held.overdue.as_ref());
+        if last.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
+            || overdue.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
+        {
+            let subject = match &**name {
+                "" => "a message without a handler".to_owned(),
+                name => format!("`{name}`"),
+            };
+            texts.push(format!(
+                "the last error of {subject} may quote the data; it leaves `inbox_reports` within two hours"
+            ));
+        }
+    }
+    let mut alerts = report.alerts.iter();
+    if alerts.any(|it| QUOTING.contains(&it.kind) && it.detail.cause.is_some()) {
+        let text = "an alert quotes an error, which may quote the data; it leaves `inbox_reports` within an hour of \
+            its end";
+        texts.push(text.to_owned());
+    }
+    texts
+}
