@@ -307,7 +307,7 @@ impl Action {
                     && admin.consumers().await?.iter().any(|it| it.has_tenants);
                 let scope = if spans_tenants { ", in any tenant" } else { "" };
                 format!(
-                    "permanently erase the content of {} ({filter}{scope})",
+                    "permanently erase the content of {} ({filter}{scope}), and of any that match by the time you confirm",
                     counted("row")
                 )
             }

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt::Write as _;
+use std::io;
 use std::iter::successors;
 use std::time::{Duration, SystemTime};
 
@@ -180,7 +181,11 @@ pub(super) fn with_causes(error: &(dyn Error + 'static)) -> String {
             parts.push(part);
         }
     }
-    let text = parts.join(": ");
+    let mut text = parts.join(": ");
+    let is_timeout = |error: &io::Error| error.kind() == io::ErrorKind::TimedOut;
+    if chain().filter_map(|it| it.downcast_ref()).any(is_timeout) {
+        text += "; a lock may be holding up the database, as during a backup, so try again when that has ended";
+    }
     // sqlx appends a line number in PostgreSQL's source code, which means nothing to an operator.
     match chain().find_map(|error| error.downcast_ref::<sqlx::Error>()?.as_database_error()) {
         Some(error) => text.replace(&error.to_string(), error.message()),

@@ -67,11 +67,18 @@ impl RowAction {
                 if early.is_empty() {
                     return Ok(None);
                 }
-                format!(
-                    "send outbox message{s} {all} now, including {} scheduled for later ({})",
-                    early.len(),
-                    format::ids(&early)
-                )
+                match early.len() == ids.len() {
+                    true => format!(
+                        "send outbox message{s} {} now, before {its} due time{s}",
+                        format::ids(&early)
+                    ),
+                    false => format!(
+                        "send {} outbox messages now, including {} scheduled for later ({})",
+                        ids.len(),
+                        early.len(),
+                        format::ids(&early)
+                    ),
+                }
             }
             Self::ForceReplay { .. } => format!("force a replay of dead letter{s} {all}"),
             Self::Discard { .. } => {
@@ -99,7 +106,10 @@ impl RowAction {
             Self::Skip => {
                 format!("skip message{s} {all} and run the later messages of {its} ordering key{s}")
             }
-            Self::DiscardOutbox => format!("discard outbox message{s} {all} without sending {it}"),
+            Self::DiscardOutbox => format!(
+                "discard outbox message{s} {all} without sending {it}, and send any later messages of {its} ordering \
+                 key{s}"
+            ),
         }))
     }
 

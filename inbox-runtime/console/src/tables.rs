@@ -621,7 +621,7 @@ pub(super) fn waiting(entries: &[WaitingEntry]) -> Table {
             ("failure", entry.failure.as_ref().into()),
         ]
     });
-    Table::new("Waiting messages", "No messages are waiting.", rows).without_empty("tenant")
+    Table::new("Waiting messages", "No waiting messages found.", rows).without_empty("tenant")
 }
 
 pub(super) fn waiting_message(message: &WaitingDetails) -> Table {
@@ -720,7 +720,7 @@ pub(super) fn outbox(entries: &[Unsent]) -> Table {
             ("failure", entry.failure.as_ref().into()),
         ]
     });
-    let table = Table::new("Outbox", "No unsent messages.", rows);
+    let table = Table::new("Outbox", "No unsent messages found.", rows);
     table.without_empty("tenant").without_empty("due")
 }
 

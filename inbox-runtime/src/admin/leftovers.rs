@@ -13,13 +13,16 @@ use crate::wording::{quoted, shell_word};
 const MAX_LISTED: usize = 20;
 
 /// The alerts that quote the error of a message, without saying of which.
-const QUOTING: [AlertKind; 6] = [
+const QUOTING: [AlertKind; 9] = [
     AlertKind::Failing,
     AlertKind::BreakerOpen,
     AlertKind::SourceHeld,
     AlertKind::HandlerFault,
     AlertKind::NotStored,
     AlertKind::TransformFailed,
+    AlertKind::RelayFailed,
+    AlertKind::OutboxBehind,
+    AlertKind::OutboxDeadLetters,
 ];
 
 impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
@@ -119,11 +122,18 @@ fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
             ));
         }
     }
-    let mut alerts = report.alerts.iter();
-    if alerts.any(|it| QUOTING.contains(&it.kind) && it.detail.cause.is_some()) {
-        let text = "an alert quotes an error, which may quote the data; it leaves `inbox_reports` within an hour of \
-            its end";
-        texts.push(text.to_owned());
+    let last_errors = report.consumers.values().flat_map(|it| &it.last_error);
+    let of_others = last_errors.filter(|it| !may_be_selected(&it.message_id, &it.tenant));
+    for alert in report.alerts.iter().filter(|it| QUOTING.contains(&it.kind)) {
+        if let Some(cause) = &alert.detail.cause
+            && !of_others.clone().any(|it| cause.ends_with(&it.text))
+        {
+            texts.push(format!(
+                "the alert {} for {} may quote the data; it leaves `inbox_reports` within an hour after you resolve it",
+                serde_json::json!(alert.kind),
+                alert.subject.describe()
+            ));
+        }
     }
     texts
 }

@@ -25,6 +25,8 @@ pub(super) fn check_filter(
 }
 
 pub(super) fn invalid_filter(filter: &Filter, problem: &str) -> AdminError {
+    let mut filter = filter.clone();
+    filter.limit = None;
     AdminError::InvalidText {
         what: "filter",
         // The error quotes this text.

@@ -6,7 +6,7 @@ use inbox_runtime::admin::Status;
 use inbox_runtime::monitor::{Alert, AlertKind};
 use maud::{Markup, html};
 
-use super::components::{button_for, with_code};
+use super::components::{alert_line, button_for};
 use super::request::{PageRequest, Params};
 use crate::format::{alert_age, alert_lines, alert_processes, alert_title, timestamp};
 
@@ -151,7 +151,7 @@ fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert, is_headline: 
                 (alert_title(alert))
             }
             div.note {
-                @if !is_headline { @for text in alert_lines(alert) { div { (with_code(&text)) } } }
+                @if !is_headline { @for text in alert_lines(alert) { div { (alert_line(alert, &text)) } } }
                 @if let Some(processes) = alert_processes(alert) { div { "Reported " (processes) } }
                 @if alert.kind == AlertKind::MessagesMissed {
                     (button_for(request, "Clear…", "clear-missed", alert.subject.source.as_deref()))

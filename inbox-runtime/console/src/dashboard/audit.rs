@@ -7,6 +7,7 @@ use maud::{Markup, html};
 use super::components::{table, with_code};
 use super::lists::{Form, ROWS, page_of, pages};
 use super::request::{PageError, PageRequest};
+use super::started::Stage;
 use super::views::View;
 use crate::format::line;
 use crate::tables;
@@ -46,11 +47,17 @@ pub(super) async fn results<Db: InboxDatabase>(
     let filter = Filter::new().since(time).containing(by).limit(ROWS);
     let mut entries = admin.audit_log(&filter).await?.entries;
     entries.retain(|entry| entry.by == by);
-    let unfinished = match request.started.is_running(time) {
-        true => "still running",
-        false => NO_RESULT,
+    let stage = request.started.stage(time);
+    let unfinished = match stage {
+        Some(Stage::Running) => "still running",
+        _ => NO_RESULT,
     };
     Ok(html! {
+        @match stage.filter(|_| entries.iter().all(|it| it.result.is_none())) {
+            Some(Stage::Running) if entries.is_empty() => p.banner role="status" { "The action is waiting for the database." },
+            Some(Stage::Failed(error)) => p.banner.bad role="alert" { "The action failed: " (with_code(&line(&error))) "." },
+            _ => {},
+        }
         @if !entries.is_empty() {
             div.banner role="status" {
                 @for entry in &entries {

@@ -1,9 +1,10 @@
 //! The HTML components of the views. maud escapes every value.
 
+use inbox_runtime::monitor::Alert;
 use maud::{Markup, html};
 
 use super::request::{PageRequest, Params};
-use crate::format::timestamp;
+use crate::format::{sentence, timestamp};
 use crate::table::{Cell, Table};
 use crate::tables::consumer_name;
 
@@ -29,6 +30,14 @@ pub(super) fn with_code(text: &str) -> Markup {
         @for (position, part) in text.split('`').enumerate() {
             @if position % 2 == 1 { code { (part) } } @else { (part) }
         }
+    }
+}
+
+/// Renders one of the lines of an alert. Its cause may quote a handler's error.
+pub(super) fn alert_line(alert: &Alert, text: &str) -> Markup {
+    match alert.detail.cause.as_deref().map(sentence) {
+        Some(cause) if cause == text => html! { (text) },
+        _ => with_code(text),
     }
 }
 

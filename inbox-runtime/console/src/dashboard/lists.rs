@@ -83,7 +83,7 @@ pub(super) fn pages(request: &PageRequest<'_>, position: &str, next: Option<i64>
     html! {
         p.pages {
             @if here.get(position).is_some() { a href=(here.without(position).link()) { "First page" } }
-            @if let Some(next) = next { a href=(here.with(position, next).link()) { "Next page" } }
+            @if let Some(next) = next { a href=(here.with(position, next).link()) { @if next == 0 { "All, by id" } @else { "Next page" } } }
         }
     }
 }

@@ -42,7 +42,7 @@ function update(element, next) {
 
 function markIfOld() {
   const isOld = failure !== null || new Date() - readAt > (isLive() ? 10000 : 60000);
-  const delay = isInUse() ? "It waits while you use it." : "The server has not responded yet.";
+  const delay = isInUse() ? "It waits while you use it. Clear the selection, or click elsewhere." : "The server has not responded yet.";
   const text = `Not updated since ${readAt.toLocaleTimeString()}. ${failure ?? (isLive() ? delay : "")}`;
   const reason = notice.firstElementChild;
   // A screen reader announces each change.

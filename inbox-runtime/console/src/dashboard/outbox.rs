@@ -72,7 +72,7 @@ pub(super) async fn outbox<Db: InboxDatabase>(
         }
         (UNSENT_FORM.filter(&here, list.columns.contains(&"tenant")))
         @let actions = [("Retry selected", "outbox-retry"), ("Discard selected…", "outbox-discard")];
-        (selectable(request, "unsent", &actions, &list, Some(("id", "outbox")), |row| buttons(request, &page.entries[row])))
+        (selectable(request, "unsent", &actions, &list, Some(("id", "outbox")), |row| send_button(request, &page.entries[row])))
         @match only {
             Some(_) => (pages(request, "after", page.next.first().map(|(_, id)| *id))),
             None => p.pages {
@@ -99,7 +99,7 @@ pub(super) async fn outbox_message<Db: InboxDatabase>(
     let (message, envelope) = unsent_message(admin, id).await?;
     let title = format!("Outbox message #{id}");
     let content = html! {
-        div.heading { h1 { (title) } (buttons(request, &message)) }
+        div.heading { h1 { (title) } (send_button(request, &message)) (button(request, "Discard…", "outbox-discard", Some(id))) }
         (record(&tables::outbox_message(&message, &envelope)))
         @if let Some(failure) = &message.entry.failure {
             h2 { "Last failure" }
@@ -112,11 +112,10 @@ pub(super) async fn outbox_message<Db: InboxDatabase>(
     Ok((title, content))
 }
 
-fn buttons(request: &PageRequest<'_>, Unsent { state, entry }: &Unsent) -> Markup {
+fn send_button(request: &PageRequest<'_>, Unsent { state, entry }: &Unsent) -> Markup {
     let id = Some(entry.id.into());
     html! {
         @if *state == "dead" { (button(request, "Retry", "outbox-retry", id)) }
         @if *state == "scheduled" { (button(request, "Send now…", "outbox-retry", id)) }
-        (button(request, "Discard…", "outbox-discard", id))
     }
 }

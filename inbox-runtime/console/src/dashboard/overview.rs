@@ -7,7 +7,7 @@ use inbox_runtime::admin::{Admin, ProcessState, Status};
 use maud::{Markup, html};
 
 use super::alerts::below_headline;
-use super::components::{section, section_if_any, table, with_code};
+use super::components::{alert_line, section, section_if_any, table, with_code};
 use super::frame::is_in_use;
 use super::request::{PageError, PageRequest, Params};
 use super::sparkline::{legend, sparkline};
@@ -34,7 +34,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
             (Some(worst), _) => {
                 div.banner.bad {
                     @for (position, text) in headlines(worst, status).iter().enumerate() {
-                        @if position == 0 { h1 { (with_code(text)) } } @else { p { (with_code(text)) } }
+                        @if position == 0 { h1 { (with_code(text)) } } @else { p { (alert_line(worst, text)) } }
                     }
                 }
                 (below_headline(request, status))

@@ -1,45 +1,75 @@
 //! The latest actions that this process has started.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
-use tokio::task::{AbortHandle, JoinHandle};
+use inbox_runtime::admin::AdminError;
+use tokio::task::JoinHandle;
 
 use super::request::Params;
+use crate::format::with_causes;
+use crate::outcome::Outcome;
 
 const MAX_KEPT: usize = 100;
 
+/// How far an action has come. The audit log cannot say so if it could not be written.
+#[derive(Clone)]
+pub(super) enum Stage {
+    Running,
+    Done,
+    Failed(String),
+}
+
+struct Entry {
+    form: Params,
+    started_at: SystemTime,
+    end: Arc<OnceLock<Stage>>,
+}
+
 #[derive(Default)]
-pub(super) struct Started(Mutex<VecDeque<(Params, SystemTime, AbortHandle)>>);
+pub(super) struct Started(Mutex<VecDeque<Entry>>);
 
 impl Started {
     /// Runs the action of a form in a task, so that it is not canceled if the browser disconnects.
     ///
-    /// A confirmation counts once. If it is sent again, this returns the time of the first.
-    pub(super) fn spawn<T: Send + 'static>(
+    /// A confirmation counts once, unless it has failed. If it is sent again, this returns the time of the first.
+    pub(super) fn spawn(
         &self,
         form: &Params,
         now: SystemTime,
-        action: impl Future<Output = T> + Send + 'static,
-    ) -> Result<JoinHandle<T>, SystemTime> {
-        let (mut all, is_confirmation) = (self.lock(), form.get("as_of").is_some());
-        if let Some((_, first, _)) = all.iter().find(|(it, ..)| is_confirmation && it == form) {
-            return Err(*first);
+        action: impl Future<Output = Result<Outcome, AdminError>> + Send + 'static,
+    ) -> Result<JoinHandle<Result<Outcome, AdminError>>, SystemTime> {
+        let (mut all, end) = (self.lock(), Arc::new(OnceLock::new()));
+        let is_same =
+            |it: &&Entry| it.form == *form && !matches!(it.end.get(), Some(Stage::Failed(_)));
+        if let Some(first) = form.get("as_of").and(all.iter().find(is_same)) {
+            return Err(first.started_at);
         }
-        let task = tokio::spawn(action);
         all.truncate(MAX_KEPT - 1);
-        all.push_front((form.clone(), now, task.abort_handle()));
-        Ok(task)
+        all.push_front(Entry {
+            form: form.clone(),
+            started_at: now,
+            end: Arc::clone(&end),
+        });
+        Ok(tokio::spawn(async move {
+            let outcome = action.await;
+            end.get_or_init(|| match &outcome {
+                Ok(_) => Stage::Done,
+                Err(error) => Stage::Failed(with_causes(error)),
+            });
+            outcome
+        }))
     }
 
-    pub(super) fn is_running(&self, started_at: SystemTime) -> bool {
+    /// Returns `None` for an action of another process.
+    pub(super) fn stage(&self, started_at: SystemTime) -> Option<Stage> {
         let all = self.lock();
-        all.iter()
-            .any(|(_, at, task)| *at == started_at && !task.is_finished())
+        let entry = all.iter().find(|it| it.started_at == started_at)?;
+        Some(entry.end.get().cloned().unwrap_or(Stage::Running))
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Params, SystemTime, AbortHandle)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -250,7 +250,7 @@ async fn waiting<Db: InboxDatabase>(admin: &Admin<Db>, request: &PageRequest<'_>
         }
         @let actions = [("Retry selected", "retry-now"), ("Dead-letter selected…", "dead-letter")];
         (selectable(request, "messages", &actions, &entries, Some(("id", "waiting")), |row| run_button(request, &waiting[row])))
-        @if next == Some(0) { p.note { "These are the most urgent " (ROWS) ". The next pages list all messages by id." } }
+        @if next == Some(0) { p.note { "These are the most urgent " (ROWS) "." } }
         (pages(request, "after", next))
     };
     Ok(("Waiting".to_owned(), content))

@@ -201,5 +201,18 @@ on_each_database_tiered!(
         let left = result["left"][0].as_str().unwrap();
         assert!(left.contains("last error of `billing`"), "{result}");
         assert_eq!(leaks(sandbox, "ada-secret").await, ["reports"]);
+
+        // A broker's error can quote a message too, and an alert does not say which.
+        let alert = r#""alerts":[{"kind":"outbox_behind","subject":{},"detail":{"symptom":"","cause":"bob-secret"}}]"#;
+        let report = format!(
+            "'process', 'relay', '{{{alert}}}', {0}, {0}",
+            Db::in_seconds(0)
+        );
+        sandbox.run(&format!("INSERT INTO inbox_reports (kind, name, report, written_at, expires_at) VALUES ({report})")).await;
+        assert!(
+            inbox(url, "erase m-2 --all-consumers --yes", 1)
+                .await
+                .contains("outbox_behind")
+        );
     }
 );

@@ -25,7 +25,7 @@ async fn reached(url: &str, first: &str) -> BTreeSet<usize> {
                 .skip(1)
                 .map(|rest| rest[..3].parse::<usize>().unwrap()),
         );
-        let before = [">Next page<", ">More "]
+        let before = [">Next page<", ">All, by id<", ">More "]
             .iter()
             .find_map(|it| page.text().split_once(it));
         next = before.map(|(before, _)| before.rsplit('"').nth(1).unwrap().replace("&amp;", "&"));

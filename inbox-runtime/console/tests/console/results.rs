@@ -235,6 +235,35 @@ async fn the_result_of_a_long_action_outlives_its_request_and_its_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_action_that_a_lock_keeps_from_the_audit_log_still_has_a_result() {
+    let incident = Incident::<Postgres>::new().await;
+    let (sandbox, url) = (&incident.sandbox, serve(&incident.sandbox.pool).await);
+    incident.running.stop().await;
+    let mut backup = sandbox.pool.begin().await.unwrap();
+    let lock = sqlx::raw_sql("LOCK TABLE inbox_audit IN SHARE MODE");
+    lock.execute(&mut *backup).await.unwrap();
+    let (client, cookie) = (Client::default(), format!("inbox_token={TOKEN}"));
+    let form = format!("token={TOKEN}&action=pause-consumer&target=invoices");
+    let response = client
+        .post(&url, &[("cookie", cookie.as_str())], form)
+        .await;
+    let result = format!("{url}{}", response.header("location").unwrap());
+    eventually("the page shows the failure", || async {
+        let page = client.get(&result).await;
+        let has_failed = page.text().contains("The action failed");
+        assert!(has_failed || page.text().contains("waiting for the database"));
+        has_failed
+    })
+    .await;
+    assert_eq!(
+        sandbox
+            .count("inbox_consumers WHERE paused_at IS NOT NULL")
+            .await,
+        0
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_name_keeps_its_combining_marks_and_a_count_names_its_period() {
     let incident = Incident::<Postgres>::new().await;
     let url = &incident.sandbox.url;
@@ -296,6 +325,8 @@ async fn a_selection_that_cannot_match_is_an_error() {
         "swap them",
     )
     .await;
+    let retry = "waiting retry --all --consumer billing --state blocked --yes";
+    assert_says(url, retry, 2, "only delayed messages").await;
     assert_says(url, "dead-letters list --since 2020-01-05", 0, "bad-1").await;
 
     let separator = if url.contains('?') { '&' } else { '?' };

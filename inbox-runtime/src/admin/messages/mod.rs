@@ -266,7 +266,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     ///
     /// Returns an error if the filter is unsupported or the query fails.
     pub async fn count_delayed(&self, filter: &Filter) -> Result<u64, AdminError> {
-        check_filter(filter, "counting delayed messages", &[WAITING, &["as_of"]])?;
+        check_delayed(filter, "counting delayed messages")?;
         let filter = &self.admin.resolve_ids(filter).await?;
         self.admin
             .read_messages(|rows, _| Box::pin(rows.count_delayed(filter)))
@@ -298,7 +298,7 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     where
         R: CanChange,
     {
-        check_filter(filter, "retrying waiting messages", &[WAITING, &["as_of"]])?;
+        check_delayed(filter, "retrying waiting messages")?;
         check_names_consumers(filter)?;
         let filter = &self.admin.resolve_ids(filter).await?;
         let work = async {
@@ -604,5 +604,19 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
         self.admin
             .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
             .await
+    }
+}
+
+/// Rejects a filter for a retry that could never match.
+fn check_delayed(filter: &Filter, operation: &'static str) -> Result<(), AdminError> {
+    check_filter(filter, operation, &[WAITING, &["as_of"]])?;
+    match filter.waiting_state {
+        Some(state) if state != WaitingState::Delayed && !filter.names_row() => {
+            Err(invalid_filter(
+                filter,
+                "only delayed messages are retried in bulk; remove the state",
+            ))
+        }
+        _ => Ok(()),
     }
 }

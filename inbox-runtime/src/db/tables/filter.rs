@@ -48,7 +48,7 @@ pub struct Filter {
     pub(in crate::db) causes: Option<Vec<String>>,
     pub(in crate::db) containing: Option<String>,
     pub(in crate::db) state: Option<DeadLetterState>,
-    pub(in crate::db) waiting_state: Option<WaitingState>,
+    pub(crate) waiting_state: Option<WaitingState>,
     /// The key, and the bounds of its stored forms with a tenant.
     pub(in crate::db) ordering_key: Option<[String; 3]>,
     pub(in crate::db) since: Option<SystemTime>,

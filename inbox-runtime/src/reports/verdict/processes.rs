@@ -76,11 +76,12 @@ pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
         gone.insert(Subject::default(), last);
     }
     let alerts = gone.into_iter().map(|(subject, last)| {
-        let (kind, event) = match last.report.next_in {
-            None => (AlertKind::NotRunning, "shut down"),
+        let (kind, event, unless) = match last.report.next_in {
+            None => (AlertKind::NotRunning, "shut down", ""),
             Some(_) => (
                 AlertKind::NotReporting,
                 "stopped reporting without a shutdown",
+                ", unless it runs and cannot write, as during a backup that locks tables",
             ),
         };
         let (what, process, ago) = (
@@ -91,7 +92,7 @@ pub(super) fn missing(reports: &[Row], now: SystemTime) -> Vec<Alert> {
         let detail = AlertDetail::new(format!(
             "the last process of {what} ({process}) {event} {ago} ago"
         ))
-        .remedy("start it again; if it was removed on purpose, this alert ends an hour after its last report");
+        .remedy(format!("start it again{unless}; if it was removed on purpose, this alert ends an hour after its last report"));
         Alert::new(kind, subject, Some(last.written_at), detail)
     });
     alerts.collect()

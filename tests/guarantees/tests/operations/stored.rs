@@ -492,9 +492,9 @@ on_each_database_tiered!(
                     .unwrap_err(),
             ),
             (
-                "message_type",
+                "destination",
                 messages
-                    .retry_now(&new().message_type("OrderPaid"), |_| {})
+                    .retry_now(&new().destination("receipts"), |_| {})
                     .await
                     .unwrap_err(),
             ),

@@ -52,7 +52,9 @@ async fn until_headline(sandbox: &Sandbox<Postgres>, parts: &[&str]) -> String {
             .iter()
             .all(|it| first.contains(it) && banner.contains(it))
         {
-            assert!(!page.text().contains('`'), "{}", page.text());
+            // Only a cause, which may quote a handler's error, keeps its backticks.
+            let (symptom, _) = banner.split_once("</h1>").unwrap();
+            assert!(!symptom.contains('`'), "{banner}");
             println!("after {:.0?}: {status}", began.elapsed());
             return first.to_owned();
         }
