@@ -53,8 +53,6 @@ pub enum AtCommit {
     FreezeBefore,
     /// Freezes the connection after the server has committed, but before the client receives the response.
     FreezeAfter,
-    /// Forwards the response, and then freezes the connection.
-    FreezeBehind,
 }
 
 /// The proxy. Dropping it closes all of its connections.
@@ -322,17 +320,13 @@ async fn answers(
         let _ = held.wait_for(|holding| !holding).await;
         let strike = *met.borrow();
         if let Some(strike) = strike {
-            // Only `FreezeBehind` lets the response to the COMMIT reach the client.
-            if strike == AtCommit::FreezeBehind {
-                to.write_all(&buffer[..n]).await?;
-            }
             let is_complete = match language {
                 Language::Postgres => commits.complete_in(&buffer[..n]),
                 Language::MySql => last.complete_in(&buffer[..n]),
             };
             if is_complete {
                 match strike {
-                    AtCommit::FreezeAfter | AtCommit::FreezeBehind => freeze().await,
+                    AtCommit::FreezeAfter => freeze().await,
                     AtCommit::CutBefore | AtCommit::CutAfter | AtCommit::FreezeBefore => {
                         return Ok(());
                     }

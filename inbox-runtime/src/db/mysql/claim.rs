@@ -1,16 +1,19 @@
-//! Claims on MariaDB and MySQL. They use literals instead of parameters, so that they share a round trip with XA START.
+//! Claims on MariaDB and MySQL. They use literals instead of parameters, so that they share a round trip with XA START,
+//! and with the commit before it.
 
 use std::slice;
 
 use sqlx::{MySql, MySqlConnection};
 
-use super::dialect::{Statements, binary};
+use super::dialect::{Statements, binary, seconds};
 use super::early_reads::{self, EarlyReads};
 use super::errors::{ER_DUP_ENTRY, number};
-use super::session::{State, Xid};
+use super::session::{Next, State, Xid};
+use super::settings::table_wait;
 use crate::db::database::{Backend, Claiming};
+use crate::db::driver::begin::MAX_LOCK_WAIT;
 use crate::db::driver::dialect::{list, time_literal};
-use crate::db::driver::query::{QueryResults, Row, all_rows, out_of_sync, run};
+use crate::db::driver::query::{QueryResults, Row, all_rows, check_depth, out_of_sync, run};
 use crate::db::tables::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
     read_history, read_watermark,
@@ -27,79 +30,20 @@ impl Claiming for MySql {
         backend: &mut Backend<Self>,
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
-        let (mark, count) = (ClaimMark::random(), claims.claims.len());
-        let reads_history = claims.reads_history();
-        let mut are_won = vec![true; count];
-        let mut lookups = select_lookups(&backend.statements, claims, &are_won);
-        let is_early = early_reads::applies(backend.statements.flavor, claims.begin.isolation);
-        let fits_query = lookups.len() <= LOOKUPS_PER_QUERY;
-        let (mut before, mut early_rows) = (select_before(&backend.statements, claims), Vec::new());
-        if is_early && fits_query {
-            before.extend_from_slice(&lookups);
-        }
-        // From here on, dropping the session interrupts its statement.
-        let begin = backend.xa_start(claims.begin, &before, Xid(mark.nonce))?;
-        if is_early && !fits_query {
-            early_rows = look_up(backend.tx.conn(), &lookups).await?;
-        }
-        // The claim timeout applies only to the claims.
-        let end_wait = set_lock_wait(&backend.state.settings.lock_wait);
+        check_depth(&backend.tx)?;
+        let mut group = SentClaims::new(backend, claims);
+        let options = backend
+            .state
+            .settings
+            .options(claims.begin, table_wait(claims.begin));
+        backend.state.record_start(Xid(group.mark.nonce));
         let (conn, statements) = backend.parts();
-        let all = insert(statements, claims.claims, mark);
-        let mut text = format!("{begin}; {all}; {end_wait}");
-        // The lookups follow all inserts. An earlier snapshot would miss a transaction that one of them waited for.
-        if fits_query && !is_early {
-            text.extend(lookups.iter().flat_map(|lookup| ["; ", lookup.as_str()]));
+        if group.is_early && !group.fits_query() {
+            group.early_rows = look_up(conn, &group.lookups).await?;
         }
-        let mut sent = QueryResults::to(conn, text).await;
-        let mut rows = std::mem::take(&mut sent.rows);
-        rows.append(&mut early_rows);
-        let are_all_won = is_inserted(sent, count)?;
-        are_won.fill(are_all_won);
-        // A duplicate fails the whole statement, so find out which messages are new.
-        if !are_all_won && count > 1 {
-            for (claim, is_won) in claims.claims.iter().zip(&mut are_won) {
-                let one = insert(statements, slice::from_ref(claim), mark);
-                *is_won = is_inserted(QueryResults::to(conn, one).await, 1)?;
-            }
-            run::<Self>(conn, end_wait).await?;
-        }
-        // The server runs nothing after a failed statement.
-        if !(is_early || are_all_won && fits_query) {
-            lookups = select_lookups(statements, claims, &are_won);
-            rows.extend(look_up(conn, &lookups).await?);
-        }
-        let count_before = rows.len().checked_sub(lookups.len());
-        let (before, found) = rows.split_at(count_before.ok_or_else(out_of_sync)?);
-        let (has_dead_letter, heads) = match before {
-            [first, heads @ ..] if first.optional_bytes(0)?.is_none() => (true, heads),
-            heads => (false, heads),
-        };
-        let mut found = found.iter();
-        let mut results = Vec::with_capacity(count);
-        let mut rerun_counts = None;
-        for is_won in are_won {
-            let outcome = match reads_history && (is_won || is_early) {
-                true => read_history(found.next().ok_or_else(out_of_sync)?, mark)?,
-                false => ClaimOutcome::without_history(mark, has_dead_letter),
-            };
-            if let ClaimOutcome::Won { counted, .. } = outcome {
-                rerun_counts = Some(counted);
-            }
-            results.push(if is_won {
-                outcome
-            } else {
-                ClaimOutcome::Duplicate
-            });
-        }
-        let watermark = read_watermark(found.as_slice())?;
-        claims.apply_watermark(watermark, &mut results);
-        claims.apply_heads(heads, &mut results)?;
-        backend.state.early_reads = is_early.then(|| EarlyReads {
-            check: early_reads::check(&backend.statements, claims, &results),
-            rerun_counts,
-        });
-        Ok(results)
+        let text = format!("SET SESSION {options}; {}", group.sql(statements));
+        let results = QueryResults::to(conn, text).await;
+        group.read(backend, results).await
     }
 
     fn known_counts(state: &State) -> Option<AttemptCounts> {
@@ -150,6 +94,144 @@ impl Claiming for MySql {
         // A claim that was imported by hand has no nonce, and no transaction has the nonce 0.
         row.map(|row| Ok(row.optional_integer(0)?.unwrap_or(0)))
             .transpose()
+    }
+}
+
+/// The claims of one transaction, between building their SQL and reading its results.
+pub(super) struct SentClaims<'a> {
+    claims: Claims<'a>,
+    mark: ClaimMark,
+    lookups: Vec<String>,
+    /// Whether the lookups precede the transaction.
+    is_early: bool,
+    /// Their rows, if they needed queries of their own.
+    early_rows: Vec<Row<MySql>>,
+    /// The statement that replaces the claims' timeouts with the handler's.
+    end_wait: String,
+}
+
+impl<'a> SentClaims<'a> {
+    fn new(backend: &Backend<MySql>, claims: &Claims<'a>) -> Self {
+        let (statements, settings) = (&backend.statements, &backend.state.settings);
+        let waits = settings.waits(&settings.lock_wait, table_wait(claims.begin));
+        Self {
+            claims: *claims,
+            mark: ClaimMark::random(),
+            lookups: select_lookups(statements, claims, &vec![true; claims.claims.len()]),
+            is_early: early_reads::applies(statements.flavor, claims.begin.isolation),
+            early_rows: Vec::new(),
+            end_wait: format!("SET SESSION {waits}"),
+        }
+    }
+
+    /// Returns the claims with their SQL, if they can share the round trip of a commit.
+    pub(super) fn ahead(backend: &Backend<MySql>, claims: &Claims<'a>) -> Option<(Self, Next)> {
+        // A rerun may adopt a claim, and so skip `end_wait`.
+        let has_rerun = claims.claims.iter().any(|claim| claim.rerun.is_some());
+        if has_rerun || claims.claims.len() >= LOOKUPS_PER_QUERY {
+            return None;
+        }
+        let group = Self::new(backend, claims);
+        // A commit is never killed, so the server must soon end a wait that follows it.
+        let options = backend
+            .state
+            .settings
+            .options(claims.begin, seconds(MAX_LOCK_WAIT));
+        let sql = group.sql(&backend.statements);
+        Some((group, Next { options, sql }))
+    }
+
+    const fn fits_query(&self) -> bool {
+        self.lookups.len() <= LOOKUPS_PER_QUERY
+    }
+
+    /// Returns the statements that follow the transaction's options.
+    fn sql(&self, statements: &Statements) -> String {
+        let lookups = if self.fits_query() {
+            &*self.lookups
+        } else {
+            &[]
+        };
+        // Otherwise they follow all inserts. An earlier snapshot would miss a transaction that one of them waited for.
+        let (early, late) = lookups.split_at(if self.is_early { lookups.len() } else { 0 });
+        let before = select_before(statements, &self.claims);
+        let start = format!("XA START {}", Xid(self.mark.nonce));
+        let insert = insert(statements, self.claims.claims, self.mark);
+        let all = before
+            .iter()
+            .chain(early)
+            .chain([&start, &insert, &self.end_wait])
+            .chain(late);
+        Vec::from_iter(all.map(String::as_str)).join("; ")
+    }
+
+    /// Returns the outcomes in the order of the claims. After a duplicate, that can take more statements.
+    pub(super) async fn read(
+        self,
+        backend: &mut Backend<MySql>,
+        mut sent: QueryResults<MySql>,
+    ) -> sqlx::Result<Vec<ClaimOutcome>> {
+        let fits_query = self.fits_query();
+        let Self {
+            claims,
+            mark,
+            mut lookups,
+            is_early,
+            mut early_rows,
+            end_wait,
+        } = self;
+        let (claims, count) = (&claims, claims.claims.len());
+        let reads_history = claims.reads_history();
+        backend.state.record_start(Xid(mark.nonce));
+        let (conn, statements) = backend.parts();
+        let mut rows = std::mem::take(&mut sent.rows);
+        rows.append(&mut early_rows);
+        let are_all_won = is_inserted(sent, count)?;
+        let mut are_won = vec![are_all_won; count];
+        // A duplicate fails the whole statement, so find out which messages are new.
+        if !are_all_won && count > 1 {
+            for (claim, is_won) in claims.claims.iter().zip(&mut are_won) {
+                let one = insert(statements, slice::from_ref(claim), mark);
+                *is_won = is_inserted(QueryResults::to(conn, one).await, 1)?;
+            }
+            run::<MySql>(conn, end_wait).await?;
+        }
+        // The server runs nothing after a failed statement.
+        if !(is_early || are_all_won && fits_query) {
+            lookups = select_lookups(statements, claims, &are_won);
+            rows.extend(look_up(conn, &lookups).await?);
+        }
+        let count_before = rows.len().checked_sub(lookups.len());
+        let (before, found) = rows.split_at(count_before.ok_or_else(out_of_sync)?);
+        let (has_dead_letter, heads) = match before {
+            [first, heads @ ..] if first.optional_bytes(0)?.is_none() => (true, heads),
+            heads => (false, heads),
+        };
+        let mut found = found.iter();
+        let mut results = Vec::with_capacity(count);
+        let mut rerun_counts = None;
+        for is_won in are_won {
+            let outcome = match reads_history && (is_won || is_early) {
+                true => read_history(found.next().ok_or_else(out_of_sync)?, mark)?,
+                false => ClaimOutcome::without_history(mark, has_dead_letter),
+            };
+            if let ClaimOutcome::Won { counted, .. } = outcome {
+                rerun_counts = Some(counted);
+            }
+            results.push(if is_won {
+                outcome
+            } else {
+                ClaimOutcome::Duplicate
+            });
+        }
+        let watermark = read_watermark(found.as_slice())?;
+        claims.apply_watermark(watermark, &mut results);
+        claims.apply_heads(heads, &mut results)?;
+        backend.state.early_reads = is_early.then(|| EarlyReads {
+            check: early_reads::check(&backend.statements, claims, &results),
+            rerun_counts,
+        });
+        Ok(results)
     }
 }
 

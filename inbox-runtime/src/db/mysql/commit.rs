@@ -2,6 +2,7 @@
 
 use sqlx::{Connection as _, MySql};
 
+use super::claim::SentClaims;
 use super::early_reads::applies;
 use super::errors::{ER_SUBQUERY_NO_1_ROW, ER_XAER_NOTA, is_aborted, is_known_rollback, number};
 use super::session::{State, Xid};
@@ -14,7 +15,7 @@ impl Committing for MySql {
     async fn fence_and_commit(
         backend: &mut Backend<Self>,
         done: &CommitRequest<'_>,
-        _next: Option<&Claims<'_>>,
+        next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
         backend.state.committing = None;
         let xid = match open_transaction(backend).await {
@@ -32,15 +33,26 @@ impl Committing for MySql {
         let early_reads =
             early_reads.filter(|_| applies(backend.statements.flavor, done.isolation));
         let check = early_reads.and_then(|it| it.check);
-        let results = backend.xa_commit(xid, check.as_deref()).await;
-        let completed = results.completed().saturating_sub(check.iter().len());
-        let outcome = match (completed, results.error) {
-            (_, None) => CommitOutcome::Committed,
+        let (group, next) = next
+            .and_then(|next| SentClaims::ahead(backend, next))
+            .unzip();
+        let (completed, error) = match (backend.xa_commit(xid, check.as_deref(), next).await, group)
+        {
+            (Ok(results), Some(group)) => {
+                return (
+                    CommitOutcome::Committed,
+                    Some(group.read(backend, results).await),
+                );
+            }
+            (Ok(_), None) => return (CommitOutcome::Committed, None),
+            (Err(failure), _) => failure,
+        };
+        let outcome = match completed.saturating_sub(check.iter().len()) {
             // Without a response from the server, all statements may have run.
-            (_, Some(error)) if number(&error).is_none() => CommitOutcome::Unknown(error),
-            (0, Some(error)) => fence_failed(error),
-            (_, Some(error)) if is_known_rollback(&error) => CommitOutcome::Refused(error),
-            (_, Some(error)) => CommitOutcome::Unknown(error),
+            _ if number(&error).is_none() => CommitOutcome::Unknown(error),
+            0 => fence_failed(error),
+            _ if is_known_rollback(&error) => CommitOutcome::Refused(error),
+            _ => CommitOutcome::Unknown(error),
         };
         (outcome, None)
     }

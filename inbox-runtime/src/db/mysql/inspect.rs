@@ -11,8 +11,8 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::{Flavor, LIMIT_WAITS, MySqlSql, RESTORE_WAITS, SQL_FILES, Statements};
 use super::errors::number;
 use super::schema::{denied, visible_indexes};
-use super::session::{Xid, set_options};
-use super::settings::PoolSettings;
+use super::session::Xid;
+use super::settings::{PoolSettings, table_wait};
 use crate::db::database::Replicating;
 use crate::db::driver::begin::{Begin, IDLE_MARGIN, MAX_LOCK_WAIT};
 use crate::db::driver::query::{all_rows, is_held_up, one_row, run};
@@ -276,11 +276,11 @@ pub(super) async fn try_transaction(
         lock_timeout: MAX_LOCK_WAIT,
         idle_timeout: IDLE_MARGIN,
     };
-    let begin = set_options(statements.flavor, begin);
-    let xid = Xid::new();
-    let transaction = format!("{begin}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
     let trial = async {
         let settings = PoolSettings::read(conn, statements.flavor).await?;
+        let (options, xid) = (settings.options(&begin, table_wait(&begin)), Xid::new());
+        let transaction =
+            format!("SET SESSION {options}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
         let ran = run::<MySql>(conn, transaction).await;
         ran.and(run::<MySql>(conn, settings.restore).await)
     };

@@ -36,7 +36,7 @@ impl Purging for MySql {
         if statements.flavor.is_mariadb {
             settings.push(("max_statement_time", seconds(STATEMENT_TIMEOUT)));
         }
-        // Erasing must skip locked rows, as in the inbox's other transactions. See `set_options`.
+        // Erasing must skip locked rows, as in the inbox's other transactions. See `PoolSettings::options`.
         if statements.flavor.has_snapshot_isolation {
             settings.push(("innodb_snapshot_isolation", 0));
         }

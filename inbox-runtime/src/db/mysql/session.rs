@@ -1,19 +1,19 @@
 //! Sessions on MariaDB and MySQL. The round trip that ends a transaction also restores the pool's settings.
 
-use std::fmt::{self, Display, Write as _};
+use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use inbox_core::__internal::{Isolation, WorkerTx};
+use inbox_core::__internal::WorkerTx;
 use sqlx::{MySql, MySqlPool};
 
-use super::dialect::{Flavor, Statements, seconds};
+use super::dialect::Statements;
 use super::early_reads::EarlyReads;
 use super::errors::number;
 use super::interrupt::Interrupt;
-use super::settings::PoolSettings;
+use super::settings::{PoolSettings, table_wait};
 use crate::db::database::{Backend, Sessions};
-use crate::db::driver::begin::{Begin, IDLE_MARGIN, MAX_LOCK_WAIT};
+use crate::db::driver::begin::Begin;
 use crate::db::driver::query::{
     QueryResults, begin_counted, check_depth, one_row, out_of_sync, read_only, run, unwind_to,
 };
@@ -30,54 +30,76 @@ pub(crate) struct State {
     interrupt: Interrupt,
 }
 
-impl Backend<MySql> {
-    /// Returns the SQL that begins the transaction `xid`, which counts as open from now on. The statements `before`
-    /// have the transaction's options, but run outside it.
-    pub(super) fn xa_start(
-        &mut self,
-        begin: &Begin,
-        before: &[String],
-        xid: Xid,
-    ) -> sqlx::Result<String> {
-        check_depth(&self.tx)?;
-        self.state.transaction = Some(xid);
-        self.state.early_reads = None;
-        let mut text = String::with_capacity(1024);
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{}; ", set_options(self.statements.flavor, *begin));
-        text.extend(before.iter().flat_map(|statement| [statement, "; "]));
-        let _ = write!(text, "XA START {xid}");
-        Ok(text)
+impl State {
+    /// Counts the transaction `xid` as open. From here on, dropping the session interrupts its statement.
+    pub(super) fn record_start(&mut self, xid: Xid) {
+        self.transaction = Some(xid);
+        self.early_reads = None;
     }
+}
 
+/// The statements that begin the next transaction in the round trip of a commit.
+pub(super) struct Next {
+    /// The assignments of [`PoolSettings::options`].
+    pub(super) options: String,
+    pub(super) sql: String,
+}
+
+/// The error that kept a transaction from ending, and the number of statements that succeeded before it.
+pub(super) type NotEnded = (usize, sqlx::Error);
+
+impl Backend<MySql> {
     /// Commits the transaction `xid`, unless the statement `check` fails. The statement after that one fails if the
-    /// server has rolled the transaction back.
-    pub(super) async fn xa_commit(&mut self, xid: Xid, check: Option<&str>) -> QueryResults<MySql> {
+    /// server has rolled the transaction back. Returns the results of `next`.
+    ///
+    /// The session is not interrupted until the response arrives, because the commit may still be running.
+    pub(super) async fn xa_commit(
+        &mut self,
+        xid: Xid,
+        check: Option<&str>,
+        next: Option<Next>,
+    ) -> Result<QueryResults<MySql>, NotEnded> {
         self.state.committing = Some(xid);
         // No timeout may interrupt a COMMIT. Only MariaDB has one that could.
         let no_limit = if self.statements.flavor.is_mariadb {
-            "SET SESSION max_statement_time = 0; "
+            "SET STATEMENT max_statement_time = 0 FOR "
         } else {
             ""
         };
         let (check, separator) = check.map_or(("", ""), |check| (check, "; "));
         let commit = format!("{check}{separator}XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
-        self.end(&commit).await
+        self.end(&commit, next).await
     }
 
-    /// Runs statements that end the open transaction, and restores the settings.
-    async fn end(&mut self, end: &str) -> QueryResults<MySql> {
+    /// Runs statements that end the open transaction, and return at most one row. Then it restores the settings, except
+    /// for those that `next` replaces.
+    async fn end(
+        &mut self,
+        end: &str,
+        next: Option<Next>,
+    ) -> Result<QueryResults<MySql>, NotEnded> {
         // If a handler dropped a query halfway, another response can arrive in place of this one.
-        let echo = fastrand::u64(..).to_string();
-        let text = format!("{end}; {}; SELECT '{echo}'", self.state.settings.restore);
+        let (echo, settings) = (fastrand::u64(..).to_string(), &self.state.settings);
+        let text = match next {
+            None => format!("{end}; {}; SELECT '{echo}'", settings.restore),
+            Some(Next { options, sql }) => {
+                format!(
+                    "{end}; {}, {options}; SELECT '{echo}'; {sql}",
+                    settings.restore_others
+                )
+            }
+        };
         let mut results = QueryResults::<MySql>::to(self.tx.conn(), text).await;
-        let last = results.rows.last().and_then(|row| row.text(0).ok());
-        if last == Some(echo) {
-            self.state.transaction = None;
-        } else {
-            results.error.get_or_insert_with(out_of_sync);
-        }
-        results
+        let mut first = results.rows.iter().take(2);
+        let Some(at) = first.position(|row| row.text(0).is_ok_and(|it| it == echo)) else {
+            return Err((
+                results.completed(),
+                results.error.unwrap_or_else(out_of_sync),
+            ));
+        };
+        self.state.transaction = None;
+        results.rows.drain(..=at);
+        Ok(results)
     }
 }
 
@@ -151,14 +173,21 @@ impl Sessions for MySql {
     }
 
     async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
-        let begin = backend.xa_start(begin, &[], Xid::new())?;
-        run::<Self>(backend.tx.conn(), begin).await
+        check_depth(&backend.tx)?;
+        let (xid, settings) = (Xid::new(), &backend.state.settings);
+        let options = settings.options(begin, table_wait(begin));
+        backend.state.record_start(xid);
+        run::<Self>(
+            backend.tx.conn(),
+            format!("SET SESSION {options}; XA START {xid}"),
+        )
+        .await
     }
 
     async fn commit(backend: &mut Backend<Self>) -> sqlx::Result<()> {
         let xid = backend.state.transaction.ok_or_else(out_of_sync)?;
-        let results = backend.xa_commit(xid, None).await;
-        results.error.map_or(Ok(()), Err)
+        let committed = backend.xa_commit(xid, None, None).await;
+        committed.map(drop).map_err(|(_, error)| error)
     }
 
     async fn roll_back(backend: &mut Backend<Self>) -> sqlx::Result<()> {
@@ -169,12 +198,12 @@ impl Sessions for MySql {
         };
         let roll_back = format!("XA ROLLBACK {xid}");
         let both = format!("XA END {xid}; {roll_back}");
-        let mut error = backend.end(&both).await.error;
-        // XA END fails after a deadlock or if it was already sent, and both are fine here.
-        if error.as_ref().and_then(number).is_some() {
-            error = backend.end(&roll_back).await.error;
-        }
-        error.map_or(Ok(()), Err)
+        let ended = match backend.end(&both, None).await {
+            // XA END fails after a deadlock or if it was already sent, and both are fine here.
+            Err((_, error)) if number(&error).is_some() => backend.end(&roll_back, None).await,
+            ended => ended,
+        };
+        ended.map(drop).map_err(|(_, error)| error)
     }
 
     fn interrupt(state: &State) -> Option<BoxFuture<'static, ()>> {
@@ -184,47 +213,4 @@ impl Sessions for MySql {
         }
         Some(Box::pin(state.interrupt.clone().run()))
     }
-}
-
-/// Returns the statement that gives the session the options of its next transaction.
-pub(super) fn set_options(flavor: Flavor, begin: Begin) -> impl Display {
-    let (isolation, snapshot_isolation) = match begin.isolation {
-        // An UPDATE that scans a small table must skip the locked rows that it does not need. With this setting, which
-        // MariaDB 11.8 has on by default, it would wait for them.
-        Isolation::ReadCommitted if flavor.has_snapshot_isolation => {
-            ("READ-COMMITTED", ", innodb_snapshot_isolation = OFF")
-        }
-        Isolation::ReadCommitted => ("READ-COMMITTED", ""),
-        Isolation::InnoDbRepeatableRead if flavor.has_snapshot_isolation => {
-            ("REPEATABLE-READ", ", innodb_snapshot_isolation = OFF")
-        }
-        Isolation::InnoDbRepeatableRead => ("REPEATABLE-READ", ""),
-        // InnoDB's default REPEATABLE READ reads from the snapshot, but overwrites rows that were committed after it.
-        Isolation::RepeatableRead if flavor.has_snapshot_isolation => {
-            ("REPEATABLE-READ", ", innodb_snapshot_isolation = ON")
-        }
-        _ => ("SERIALIZABLE", ""),
-    };
-    fmt::from_fn(move |f| {
-        let lock_wait = seconds(begin.lock_timeout);
-        write!(f, "SET SESSION innodb_lock_wait_timeout = {lock_wait}")?;
-        // The statement timeout ends the statement of a process that has died.
-        let idle = seconds(begin.idle_timeout);
-        let limits = flavor.limits().map(|(name, unit)| (name, idle * unit));
-        // A COMMIT is never killed, so only this ends its wait for a backup. The handler's own timeout comes first.
-        let table_wait =
-            (idle.saturating_sub(seconds(IDLE_MARGIN)) + 1).max(seconds(MAX_LOCK_WAIT));
-        // LEAST does not work here. MySQL treats its result as a decimal, which these settings reject.
-        for (name, limit) in limits
-            .into_iter()
-            .chain([("lock_wait_timeout", table_wait)])
-        {
-            write!(
-                f,
-                ", {name} = IF(@@{name} > 0 AND @@{name} < {limit}, @@{name}, CAST({limit} AS UNSIGNED))"
-            )?;
-        }
-        let [level, _] = flavor.transaction_settings();
-        write!(f, ", {level} = '{isolation}'{snapshot_isolation}")
-    })
 }

@@ -249,7 +249,7 @@ on_each_server!(
     }
 );
 
-/// Applies only to MySQL. PostgreSQL sends the commit and the next claim in one round trip.
+/// The next claim shares the round trip of the commit, so neither gets a response.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
     let sandbox = MySql::fresh(3).await;
@@ -266,17 +266,22 @@ async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
         .await
         .unwrap();
     let monitor = inbox.monitor();
-    proxy.at_commits(&[AtCommit::FreezeBehind]);
+    proxy.at_commits(&[AtCommit::FreezeAfter]);
     for id in ["m-1", "m-2"] {
         sandbox.publish(order(id));
     }
     let running = Running::start(inbox);
+    eventually("the commit is in doubt", || async {
+        monitor.total().unknown_commits > 0
+    })
+    .await;
+    proxy.cut();
     sandbox.until_acked().await;
     running.stop().await;
     assert_eq!(proxy.struck(), 1);
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
     let counts = monitor.total();
-    assert_eq!((counts.processed, counts.failures), (2, 0), "{counts:?}");
+    assert_eq!(counts.failures, 0, "{counts:?}");
     for id in ["m-1", "m-2"] {
         sandbox.assert_stored_once(id).await;
     }

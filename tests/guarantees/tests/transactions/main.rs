@@ -21,6 +21,8 @@ mod lost_updates;
 #[cfg(feature = "servers")]
 mod middleware;
 #[cfg(feature = "servers")]
+mod mysql_round_trips;
+#[cfg(feature = "servers")]
 mod pool_hooks;
 #[cfg(feature = "servers")]
 mod pool_level;

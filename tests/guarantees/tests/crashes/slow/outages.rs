@@ -268,8 +268,7 @@ impl Stalling for MySql {
     // The crash already ended the stall.
     async fn go_on(_database: &OwnDatabase<Self>) {}
 
-    const STALLED: &str =
-        "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO LIKE 'XA COMMIT%'";
+    const STALLED: &str = "SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE INFO RLIKE '^(SET STATEMENT [^;]*)?XA COMMIT'";
 }
 
 /// Crashes the server during handlers, or during commits, which leaves them in doubt.
