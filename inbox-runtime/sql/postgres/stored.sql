@@ -17,6 +17,7 @@ WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
 
 -- name: store
 -- Stores new messages. The values are arrays, because the server takes longer to plan a list than to run it.
+-- {compress} chooses lz4 for the transaction if it can. PostgreSQL's default method takes most of a large message's time.
 INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, message_type, ordering_key,
     caused_by, created_at, is_stored, is_retry, status, stored_at, received_at, not_before, next_attempt_at)
 SELECT id, consumer, source, headers, payload, type, key, caused_by, to_timestamp(created / 1e6), is_stored, 0,
@@ -25,6 +26,7 @@ SELECT id, consumer, source, headers, payload, type, key, caused_by, to_timestam
     GREATEST(statement_timestamp(), timestamptz 'epoch' + due * interval '1 microsecond')
 FROM unnest($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)
     AS new (id, consumer, source, headers, payload, type, key, caused_by, due, created, is_stored)
+WHERE {compress}
 RETURNING id;
 
 -- name: lease_settings

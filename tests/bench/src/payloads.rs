@@ -1,6 +1,6 @@
 //! Compares the inbox with the hand-written loop on large payloads.
 
-use sqlx::{Executor as _, Postgres};
+use sqlx::Postgres;
 
 use crate::Result;
 use crate::database::{Database, Path};
@@ -17,8 +17,6 @@ These are ratios as in the first table, on PostgreSQL on loopback, with payloads
 JSON string, which lists items with random numbers. The loop decodes it, but neither hashes nor stores it.";
 
 const NOTE_BYTES: usize = 100_000;
-
-const USE_LZ4: &str = "ALTER TABLE inbox_messages ALTER COLUMN payload SET COMPRESSION lz4";
 
 const COMPRESSION: &str =
     "SELECT coalesce(pg_column_compression(payload), 'none') FROM inbox_messages LIMIT 1";
@@ -46,13 +44,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
             ),
             row(
                 "large-stored",
-                "Stored, with PostgreSQL's default compression",
-                Variant::of(stored::handler),
-                Some("pglz"),
-            ),
-            row(
-                "large-stored-lz4",
-                "Stored, with lz4 for the payload column",
+                "Stored",
                 Variant::of(stored::handler),
                 Some("lz4"),
             ),
@@ -69,9 +61,6 @@ async fn compare(
 ) -> Result<String> {
     let server = Server::postgres(database, Path::Direct).await?;
     let pool = database.pool(Path::Direct, 1).await?;
-    if compression == Some("lz4") {
-        pool.execute(USE_LZ4).await?;
-    }
     let comparison = Box::pin(variant.compare(options, &server)).await?;
     comparison.print_details(Path::Direct.name());
 

@@ -125,12 +125,18 @@ pub(super) async fn inspect(
         true => "TRUE",
         false => "pg_current_xact_id_if_assigned() IS NOT NULL",
     };
+    // Citus would not pass the setting on to its worker nodes.
+    let compress = match settings.may_use_lz4 && layout.is_none() {
+        true => "set_config('default_toast_compression', 'lz4', true) IS NOT NULL",
+        false => "TRUE",
+    };
     let mut files = SqlFiles::new(SQL_FILES, &names)
         .with("is_blocking", IS_BLOCKING)
         .with("may_have_won", may_have_won)
         .with("unless_read_only", &unless_read_only)
         .with("flush_commit", durability::FLUSH_COMMIT)
         .with("role", &role)
+        .with("compress", compress)
         .with("is_local", &is_local)
         .with("stronger_level", &stronger_level)
         .with("and_lock", and_lock.unwrap_or_default());
@@ -230,6 +236,8 @@ struct Settings {
     prepared_transactions: i64,
     idle_limit: Duration,
     role: String,
+    /// Whether the server has lz4, and nobody has chosen a method of compression.
+    may_use_lz4: bool,
 }
 
 impl Settings {
@@ -241,6 +249,8 @@ impl Settings {
              current_setting('fsync') AS fsync, \
              current_setting('max_prepared_transactions')::bigint AS prepared_transactions, \
              (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout') AS idle_ms, \
+             (SELECT count(*) FROM pg_settings WHERE name = 'default_toast_compression' AND source = 'default' \
+                 AND 'lz4' = ANY (enumvals)) AS may_use_lz4, \
              current_setting('role') AS role",
         )
         .await?;
@@ -258,6 +268,7 @@ impl Settings {
                 _ => Duration::from_millis(idle.unsigned_abs()),
             },
             role: row.text("role")?,
+            may_use_lz4: row.flag("may_use_lz4")?,
         })
     }
 

@@ -48,6 +48,7 @@ mod workers;
 
 #[cfg(feature = "servers")]
 mod slow {
+    mod compression;
     mod distant;
     mod outages;
 }
