@@ -25,7 +25,7 @@ server's CPU time per message (lower is better). \"0.5 ms\" adds that much to ea
 or one on SQLite. Unless a row says otherwise, each message has its own transaction.
 
 The loop takes a connection from sqlx's pool for each message, as most code does. That costs two round trips, because
-the pool pings the connection on the way out and on the way back. Only in the row `kept-connection` does each of the
+the pool pings the connection on the way out and on the way back. Only in the `kept-connection` rows does each of the
 loop's workers keep its connection, as the inbox's workers do.
 
 In `ordered-failing`, the first message of each failing key is parked before the first turn, and fails at every retry.
@@ -33,7 +33,7 @@ A turn includes parking the later messages of those keys, but only the other key
 
 pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
     let mut rows = on_postgres(database, options);
-    rows.push(through_pooler(database, options));
+    rows.extend(through_pooler(database, options));
     rows.extend(on_mariadb(options));
     rows.extend(on_sqlite(options));
     Part {
@@ -142,14 +142,25 @@ fn on_postgres<'a>(database: &'a Database, options: &'a Options) -> Vec<Row<'a>>
     ]
 }
 
-fn through_pooler<'a>(database: &'a Database, options: &'a Options) -> Row<'a> {
-    let variant = Variant::of(charge::handler).configure(|inbox| inbox.behind_transaction_pooler());
-    let server = async move |path| Server::pooler(database, path).await.map(Some);
-    Row::new(
-        "pooler",
-        "Both sides through a transaction pooler",
-        variant.measure(options, server),
-    )
+fn through_pooler<'a>(database: &'a Database, options: &'a Options) -> [Row<'a>; 2] {
+    let variant =
+        || Variant::of(charge::handler).configure(|inbox| inbox.behind_transaction_pooler());
+    let row = |name, description, variant: Variant<_>| {
+        let server = async move |path| Server::pooler(database, path).await.map(Some);
+        Row::new(name, description, variant.measure(options, server))
+    };
+    [
+        row(
+            "pooler",
+            "Both sides through a transaction pooler",
+            variant(),
+        ),
+        row(
+            "pooler-kept-connection",
+            "The same, compared with a loop that keeps its connection",
+            variant().checkout(Checkout::PerWorker),
+        ),
+    ]
 }
 
 fn on_mariadb(options: &Options) -> Vec<Row<'_>> {
@@ -162,6 +173,11 @@ fn on_mariadb(options: &Options) -> Vec<Row<'_>> {
             "mariadb",
             "Inline, with the defaults",
             Variant::of(mariadb::charge::handler),
+        ),
+        row(
+            "mariadb-kept-connection",
+            "The defaults, compared with a loop that keeps its connection",
+            Variant::of(mariadb::charge::handler).checkout(Checkout::PerWorker),
         ),
         row(
             "mariadb-shared",
