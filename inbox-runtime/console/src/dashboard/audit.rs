@@ -6,9 +6,8 @@ use maud::{Markup, html};
 
 use super::components::{table, with_code};
 use super::lists::{Form, ROWS, page_of, pages};
-use super::request::{PageError, PageRequest};
+use super::request::{PageError, PageRequest, View};
 use super::started::Stage;
-use super::views::View;
 use crate::format::line;
 use crate::tables;
 

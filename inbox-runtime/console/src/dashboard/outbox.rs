@@ -7,8 +7,7 @@ use maud::{Markup, html};
 
 use super::components::{button, record, section_if_any, selectable};
 use super::lists::{Form, page_of, pages};
-use super::request::{PageError, PageRequest, Params};
-use super::views::View;
+use super::request::{PageError, PageRequest, Params, View};
 use crate::format::{self, lines};
 use crate::queries::{OUTBOX_STATES, Unsent, unsent, unsent_message};
 use crate::table::Cell;

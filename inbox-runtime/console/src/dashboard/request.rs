@@ -5,13 +5,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::http::StatusCode;
 use inbox_runtime::admin::{AdminError, DeadLetterState, Filter, Status, UnknownReason};
+use maud::Markup;
 
 use super::started::Started;
 use crate::moment::Moment;
 use crate::queries::waiting_state;
 
 /// Query parameters, overridden by those of a form. Empty values are dropped.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(super) struct Params(BTreeMap<String, String>);
 
 impl Params {
@@ -142,6 +143,9 @@ pub(super) struct PageRequest<'a> {
     pub(super) token: Option<&'a str>,
     pub(super) started: &'a Started,
 }
+
+/// The title and the content of a page.
+pub(super) type View = Result<(String, Markup), PageError>;
 
 /// The status and message of an error page.
 #[derive(Clone)]

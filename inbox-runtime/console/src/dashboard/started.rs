@@ -7,7 +7,6 @@ use std::time::SystemTime;
 use inbox_runtime::admin::AdminError;
 use tokio::task::JoinHandle;
 
-use super::request::Params;
 use crate::format::with_causes;
 use crate::outcome::Outcome;
 
@@ -22,7 +21,7 @@ pub(super) enum Stage {
 }
 
 struct Entry {
-    form: Params,
+    confirmation: Option<String>,
     started_at: SystemTime,
     end: Arc<OnceLock<Stage>>,
 }
@@ -31,24 +30,25 @@ struct Entry {
 pub(super) struct Started(Mutex<VecDeque<Entry>>);
 
 impl Started {
-    /// Runs the action of a form in a task, so that it is not canceled if the browser disconnects.
+    /// Runs an action in a task, so that it is not canceled if the browser disconnects.
     ///
-    /// A confirmation counts once, unless it has failed. If it is sent again, this returns the time of the first.
+    /// The form of a `confirmation` counts once, unless it has failed. If it is sent again, this returns the time of the first.
     pub(super) fn spawn(
         &self,
-        form: &Params,
+        confirmation: Option<String>,
         now: SystemTime,
         action: impl Future<Output = Result<Outcome, AdminError>> + Send + 'static,
     ) -> Result<JoinHandle<Result<Outcome, AdminError>>, SystemTime> {
         let (mut all, end) = (self.lock(), Arc::new(OnceLock::new()));
-        let is_same =
-            |it: &&Entry| it.form == *form && !matches!(it.end.get(), Some(Stage::Failed(_)));
-        if let Some(first) = form.get("as_of").and(all.iter().find(is_same)) {
+        let is_same = |it: &&Entry| {
+            it.confirmation == confirmation && !matches!(it.end.get(), Some(Stage::Failed(_)))
+        };
+        if let Some(first) = confirmation.as_ref().and(all.iter().find(is_same)) {
             return Err(first.started_at);
         }
         all.truncate(MAX_KEPT - 1);
         all.push_front(Entry {
-            form: form.clone(),
+            confirmation,
             started_at: now,
             end: Arc::clone(&end),
         });

@@ -91,7 +91,8 @@ pub(super) async fn change<Db: InboxDatabase>(
     let done = |time| Redirect::to(&back.with("done", microseconds(time)).link()).into_response();
     let operator = admin.as_operator(&by);
     let running = async move { action.run(&operator, |_| ()).await };
-    let running = match request.started.spawn(form, now, running) {
+    let confirmation = form.get("as_of").map(|_| form.link());
+    let running = match request.started.spawn(confirmation, now, running) {
         Ok(running) => running,
         Err(first) => return Ok(done(first)),
     };

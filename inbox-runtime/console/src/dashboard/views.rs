@@ -14,7 +14,7 @@ use super::frame::{Refresh, frame};
 use super::lists::{Form, ROWS, page_of, pages};
 use super::outbox::{outbox, outbox_message};
 use super::overview::{overview, system};
-use super::request::{PageError, PageRequest};
+use super::request::{PageError, PageRequest, View};
 use crate::format::{self, line, lines};
 use crate::queries::{self, check_consumer};
 use crate::tables;
@@ -51,8 +51,6 @@ const WAITING_FORM: Form = Form {
         "until",
     ],
 };
-
-pub(super) type View = Result<(String, Markup), PageError>;
 
 pub(super) async fn show<Db: InboxDatabase>(
     admin: &Admin<Db>,

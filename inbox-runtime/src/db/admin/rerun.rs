@@ -12,7 +12,6 @@ use crate::db::tables::filter::Filter;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
-use crate::wording::quoted;
 
 /// The id and the reason of a rerun. Neither may be blank.
 ///
@@ -129,7 +128,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let RerunRequest { id, reason } = request;
         let action = FailureText::new(format!(
             "rerun {} of processed messages, because {reason} ({filter})",
-            quoted(id)
+            serde_json::json!(id)
         ));
         Query::<Db>::new(upsert)
             .id(id)

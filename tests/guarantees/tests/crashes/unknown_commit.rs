@@ -271,10 +271,8 @@ async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
         sandbox.publish(order(id));
     }
     let running = Running::start(inbox);
-    eventually("the commit is in doubt", || async {
-        monitor.total().unknown_commits > 0
-    })
-    .await;
+    let is_acked = || async { acks(&sandbox.broker) > 0 };
+    eventually("the claim has decided the commit", is_acked).await;
     proxy.cut();
     sandbox.until_acked().await;
     running.stop().await;
