@@ -261,7 +261,11 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let message = Filter::new()
             .all_consumers()
             .message_ids([&entry.message_id]);
-        let rows = self.admin.erase(&message).await?;
+        let rows = match self.admin.erase(&message).await {
+            // The run always has dead letters without an id, which could belong to any message.
+            Err(AdminError::PartlyErased { erased, .. }) => erased,
+            result => result?,
+        };
         let mut found = self.admin.find(&message).await?;
         found.retain(|it| it.consumer.as_ref() == Some(&entry.consumer));
         let has_claim = found.iter().any(|it| it.kind == RecordKind::Processed);
