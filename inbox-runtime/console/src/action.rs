@@ -10,6 +10,7 @@ use inbox_runtime::admin::{
 };
 
 use super::format::{self, plural};
+use super::listed::{self, Listed, dead_in_outbox};
 use super::outcome::{Outcome, total};
 use super::queries::check_consumer;
 use super::rows::{FORGETTING, RowAction, force_risks, message_of};
@@ -44,7 +45,7 @@ pub(super) enum Action {
         id: String,
         reason: String,
     },
-    RetryAllOutbox(Filter),
+    RetryAllOutbox(Filter, Option<Listed>),
     RedirectOutbox {
         from: String,
         to: String,
@@ -77,6 +78,18 @@ pub(super) struct Confirmation {
     /// For example "replay 12 dead letters".
     pub(super) text: String,
     pub(super) count: u64,
+    /// The rows that were counted, if no time can keep the action to them.
+    pub(super) listed: Option<Listed>,
+}
+
+impl Confirmation {
+    const fn new(text: String, count: u64) -> Self {
+        Self {
+            text,
+            count,
+            listed: None,
+        }
+    }
 }
 
 impl Action {
@@ -93,7 +106,8 @@ impl Action {
         | Self::ForgetAll(filter)
         | Self::RetryAllNow(filter)
         | Self::DeadLetterAll(filter)
-        | Self::RetryAllOutbox(filter)
+        | Self::RetryAllOutbox(filter, _)
+        | Self::Erase(filter)
         | Self::Resend(filter)
         | Self::Rerun { filter, .. } = &mut self
         {
@@ -106,11 +120,10 @@ impl Action {
         self
     }
 
-    /// Keeps the action to the `count` of its confirmation, where a time cannot. The outbox does not record when a
-    /// message became a dead letter, but relays try its messages in the order of their ids.
-    pub(super) fn limit_count(&mut self, count: u64) {
-        if let Self::RetryAllOutbox(filter) = self {
-            *filter = filter.clone().limit(count.try_into().unwrap_or(u32::MAX));
+    /// Keeps the action to the rows that its confirmation has listed.
+    pub(super) const fn limit_to_rows(&mut self, listed: Option<Listed>) {
+        if let Self::RetryAllOutbox(_, rows) = self {
+            *rows = listed;
         }
     }
 
@@ -263,8 +276,8 @@ impl Action {
                 let messages = counted("processed message");
                 format!("apply {messages} a second time ({reason}; {filter})")
             }
-            Self::RetryAllOutbox(filter) => {
-                format!("retry {} in the outbox ({filter})", counted("dead letter"))
+            Self::RetryAllOutbox(filter, _) => {
+                return outbox_confirmation(admin, filter).await.map(Some);
             }
             Self::RedirectOutbox { from, to } => {
                 let messages = counted("unsent message");
@@ -306,10 +319,8 @@ impl Action {
                 let spans_tenants = filter.selected_tenant().is_none()
                     && admin.consumers().await?.iter().any(|it| it.has_tenants);
                 let scope = if spans_tenants { ", in any tenant" } else { "" };
-                format!(
-                    "permanently erase the content of {} ({filter}{scope}), and of any that match by the time you confirm",
-                    counted("row")
-                )
+                let rows = counted("row");
+                format!("permanently erase the content of {rows} ({filter}{scope})")
             }
             Self::CancelResend(destination) => format!(
                 "cancel the resend to {}, so that its remaining messages are not recovered",
@@ -318,7 +329,7 @@ impl Action {
             Self::Resend(filter) => return resend_confirmation(admin, filter).await.map(Some),
             Self::Purge(filter) => return purge_confirmation(admin, filter).await.map(Some),
         };
-        Ok(Some(Confirmation { text, count }))
+        Ok(Some(Confirmation::new(text, count)))
     }
 
     /// Counts the messages that a bulk action selects.
@@ -331,7 +342,6 @@ impl Action {
             Self::RetryAllNow(filter) => admin.messages().count_delayed(filter).await,
             Self::DeadLetterAll(filter) => admin.messages().count_waiting(filter).await,
             Self::Rerun { filter, .. } => admin.messages().count_processed(filter).await,
-            Self::RetryAllOutbox(filter) => admin.outbox().count_dead(filter).await,
             Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
             Self::Erase(filter) => admin.count_erasable(filter).await,
             Self::Rows(_, ids) => Ok(ids.len() as u64),
@@ -369,7 +379,7 @@ impl Action {
                 let report = messages.rerun(filter, request, progress).await?;
                 Outcome::new(report.queued, report.to_string())
             }
-            Self::RetryAllOutbox(filter) => total(outbox.retry_all(filter).await?, "due now"),
+            Self::RetryAllOutbox(filter, rows) => listed::retry(admin, filter, *rows).await?,
             Self::RedirectOutbox { from, to } => {
                 total(outbox.redirect(from, to).await?, "redirected")
             }
@@ -447,6 +457,19 @@ async fn pause_effect<Db: InboxDatabase>(
     Ok((!others.is_empty()).then(|| format!(", which also stops {names}")))
 }
 
+async fn outbox_confirmation<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    filter: &Filter,
+) -> Result<Confirmation, AdminError> {
+    let listed = dead_in_outbox(admin, filter, u64::MAX).await?;
+    let (count, s) = (listed.count, plural(listed.count));
+    Ok(Confirmation {
+        text: format!("retry {count} dead letter{s} in the outbox ({filter})"),
+        count,
+        listed: Some(listed),
+    })
+}
+
 async fn resend_confirmation<Db: InboxDatabase>(
     admin: &Admin<Db>,
     filter: &Filter,
@@ -459,7 +482,7 @@ async fn resend_confirmation<Db: InboxDatabase>(
         plural(count),
         omissions(&report),
     );
-    Ok(Confirmation { text, count })
+    Ok(Confirmation::new(text, count))
 }
 
 /// Returns a clause for each reason why a resend leaves out messages, to append to a sentence.
@@ -492,10 +515,7 @@ async fn purge_confirmation<Db: InboxDatabase>(
     if drops > 0 {
         text += &format!(" and {drops} expired partition{}", plural(drops));
     }
-    Ok(Confirmation {
-        text,
-        count: rows + drops,
-    })
+    Ok(Confirmation::new(text, rows + drops))
 }
 
 const fn or_more(is_capped: bool) -> &'static str {

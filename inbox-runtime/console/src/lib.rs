@@ -54,6 +54,7 @@ pub mod cli;
 mod dashboard;
 mod format;
 mod found;
+mod listed;
 mod moment;
 mod outcome;
 mod queries;

@@ -32,7 +32,7 @@ pub(super) enum ErrorKind {
         Option<(DeadLetterReason, &'static str)>,
     ),
     NotRetried(&'static str),
-    AlreadyQueued,
+    SelectionChanged,
     NotAttempted,
 }
 

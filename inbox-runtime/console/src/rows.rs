@@ -234,20 +234,6 @@ impl RowAction {
             {
                 Err(AdminError::Changed { id })
             }
-            Self::Discard { .. } | Self::Forget { .. }
-                if let Some(waiting) = queued_replay(admin, id).await? =>
-            {
-                let mut outcome = total(0, "deleted");
-                outcome.errors.push(EntryError {
-                    id,
-                    kind: ErrorKind::AlreadyQueued,
-                    text: format!(
-                        "Dead letter {id} was not deleted, because it was replayed and will run as waiting message \
-                         {waiting}. To stop it, dead-letter that message first."
-                    ),
-                });
-                Ok(outcome)
-            }
             Self::Discard { .. } => letters.discard(id).await.map(done("deleted")),
             Self::Forget { .. } => letters.forget(id).await.map(done("forgotten")),
             Self::RetryNow(filter) => {
@@ -293,21 +279,6 @@ async fn has_changed<Db: InboxDatabase>(
     // The action reports a dead letter that is gone.
     let entry = admin.dead_letters().entry(id).await;
     entry.is_ok_and(|it| it.last_failed_at > time || it.replayed_at > Some(time))
-}
-
-/// Returns the waiting message that a replay of this dead letter has queued. Deleting the dead letter would not stop it.
-async fn queued_replay<Db: InboxDatabase>(
-    admin: &Admin<Db, Operator>,
-    id: i64,
-) -> Result<Option<i64>, AdminError> {
-    // The action reports a dead letter that is gone.
-    let entry = admin.dead_letters().entry(id).await.ok();
-    let replayed = entry.filter(|it| !it.is_open() && it.replayed_at.is_some());
-    let Some(filter) = replayed.as_ref().and_then(message_of) else {
-        return Ok(None);
-    };
-    let waiting = admin.messages().waiting(&filter).await?;
-    Ok(waiting.first().map(|it| it.id.into()))
 }
 
 /// Returns the risks of forcing these dead letters, each once.

@@ -1,11 +1,11 @@
 //! Erases the payloads of a message or a tenant.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::iter;
 
 use super::validate::{check_filter, check_names_consumers, check_selects_messages};
 use super::{Admin, AdminError, CanChange, Filter, Role};
-use crate::db::{Erasable, InboxDatabase, Search, published_ids};
+use crate::db::{Erasable, InboxDatabase, Search, messages_with_ids, published_locally};
 
 /// The number of keys read per query. It is large, because a search by tenant scans the table.
 const SEARCH_SIZE: usize = 100_000;
@@ -18,15 +18,29 @@ const CAUSES_PER_FILTER: usize = 1000;
 
 const SUBJECT: &str = "a message to erase";
 
+const INTERRUPTED: &str =
+    "a message has arrived or changed during the erasure; let it finish, and repeat the command";
+
 /// The filters that together select the rows to erase.
 pub(super) struct Selection {
     /// The operator's messages, and those that they have published.
     pub(super) messages: Filter,
     /// The messages that local ones among them have published in turn.
     pub(super) later: Vec<Filter>,
+    /// The stored ids of local ones that a message outside the selection has too. A published message records only
+    /// the id of its cause, so nothing tells which of them has published it.
+    pub(super) ambiguous: BTreeSet<String>,
 }
 
 impl Selection {
+    pub(super) const fn of(messages: Filter) -> Self {
+        Self {
+            messages,
+            later: Vec::new(),
+            ambiguous: BTreeSet::new(),
+        }
+    }
+
     pub(super) fn all(&self) -> impl Iterator<Item = &Filter> {
         iter::once(&self.messages).chain(&self.later)
     }
@@ -57,7 +71,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// [Finding and erasing messages](crate::guide::finding) for the data that remains.
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Ids without a tenant select the messages of every tenant.
-    /// It also needs [`all_consumers`](Filter::all_consumers), because no consumer may keep a copy of erased data.
+    /// It also needs [`all_consumers`](Filter::all_consumers), because no consumer may keep a copy of erased data,
+    /// and supports `as_of`.
     ///
     /// # Errors
     ///
@@ -66,10 +81,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// unfinished until it is processed or dead-lettered, or has had no attempt for a day.
     ///
     /// Returns [`AdminError::PartlyErased`] if the tables may still hold some of the data afterward, for example in a
-    /// dead letter without an id.
-    ///
-    /// If a message arrives or runs again during the call, the call may stop partway with that error or
-    /// [`AdminError::Busy`]. It is safe to repeat.
+    /// dead letter without an id, or because a message has run again during the call. It is safe to repeat.
     ///
     /// Also returns an error if the filter is incomplete or has an unsupported condition, or if a statement fails.
     ///
@@ -91,14 +103,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         check_names_consumers(filter)?;
         let work = async {
             let mut erased = 0;
-            for table in Erasable::ALL {
-                for part in selection.all() {
-                    erased += self.erase_from(table, part, selection).await?;
+            match self.erase_all(selection, &mut erased).await {
+                Err(AdminError::Unfinished { .. } | AdminError::Busy { .. }) if erased > 0 => {
+                    let left = vec![INTERRUPTED.to_owned()];
+                    return Err(AdminError::PartlyErased { erased, left });
                 }
-                // No replay or rerun can start from here on. One that has already started still needs its step results.
-                if table == Erasable::Messages {
-                    self.check_finished(selection).await?;
-                }
+                result => result?,
             }
             self.check_nothing_left(filter, selection, erased).await?;
             Ok(erased)
@@ -108,56 +118,94 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             .await
     }
 
+    /// Adds the number of rows to `total`, even if it fails later.
+    async fn erase_all(&self, selection: &Selection, total: &mut u64) -> Result<(), AdminError> {
+        for table in Erasable::ALL {
+            for part in selection.all() {
+                self.erase_from(table, part, selection, total).await?;
+            }
+            // No replay or rerun can start from here on. One that has already started still needs its step results.
+            if table == Erasable::Messages {
+                self.check_finished(selection).await?;
+            }
+        }
+        Ok(())
+    }
+
     async fn erase_from(
         &self,
         table: Erasable,
         filter: &Filter,
         selection: &Selection,
-    ) -> Result<u64, AdminError> {
-        let (names, mut total) = (Db::table_names(self.statements()), 0);
+        total: &mut u64,
+    ) -> Result<(), AdminError> {
+        let names = Db::table_names(self.statements());
         loop {
             let search = self.read(|conn, statements| {
                 Box::pin(table.rows::<Db>(conn, *statements, filter, SEARCH_SIZE))
             });
-            let (rows, mut erased) = (search.await?, 0);
+            let (rows, before) = (search.await?, *total);
             for batch in rows.chunks(BATCH_SIZE) {
-                erased += self
-                    .write(SUBJECT, |session, _| {
-                        Box::pin(table.erase::<Db>(session.tx(), names, batch))
+                let erasing = self.write(SUBJECT, move |session, _| {
+                    Box::pin(async move {
+                        if table == Erasable::Messages {
+                            session.messages().release_keys(batch).await?;
+                        }
+                        table.erase::<Db>(session.tx(), names, batch).await
                     })
-                    .await?;
+                });
+                *total += erasing.await?;
             }
             // A row has changed since the search, so it may still have its content.
-            if erased < rows.len() as u64 {
+            if *total - before < rows.len() as u64 {
                 self.check_finished(selection).await?;
                 return Err(AdminError::busy(SUBJECT, None));
             }
-            total += erased;
             if rows.len() < SEARCH_SIZE {
-                return Ok(total);
+                return Ok(());
             }
         }
     }
 
     async fn select_erasable(&self, filter: &Filter) -> Result<Selection, AdminError> {
-        check_filter(filter, "erasing payloads", &[&["message_ids", "tenant"]])?;
+        check_filter(
+            filter,
+            "erasing payloads",
+            &[&["message_ids", "tenant", "as_of"]],
+        )?;
         check_selects_messages(filter)?;
-        let (messages, mut descendants) = (self.resolve_ids(filter).await?, Vec::new());
-        let (mut unread, mut seen) = (vec![messages.clone()], HashSet::new());
+        let mut selection = Selection::of(self.resolve_ids(filter).await?);
+        let (mut unread, mut selected) = (vec![selection.messages.clone()], HashSet::new());
         while let Some(parents) = unread.pop() {
             let search = self.read(|conn, statements| {
-                Box::pin(published_ids::<Db>(conn, *statements, &parents))
+                Box::pin(published_locally::<Db>(conn, *statements, &parents))
             });
-            let mut ids = search.await?;
-            ids.retain(|id| seen.insert(id.clone()));
-            unread.extend(ids.chunks(CAUSES_PER_FILTER).map(Filter::published_by));
-            descendants.extend(ids);
+            let mut found = search.await?;
+            found.retain(|message| selected.insert(message.clone()));
+            let ids = Vec::from_iter(BTreeSet::from_iter(found.into_iter().map(|(id, _)| id)));
+            for ids in ids.chunks(CAUSES_PER_FILTER) {
+                let search = self.read(|conn, statements| {
+                    Box::pin(messages_with_ids::<Db>(conn, *statements, ids))
+                });
+                let others = search
+                    .await?
+                    .into_iter()
+                    .filter(|it| !selected.contains(it));
+                selection
+                    .ambiguous
+                    .retain(|id| ids.binary_search(id).is_err());
+                selection.ambiguous.extend(others.map(|(id, _)| id));
+                let mut ids = ids.to_vec();
+                ids.retain(|id| !selection.ambiguous.contains(id));
+                if !ids.is_empty() {
+                    let mut published = Filter::published_by(&ids);
+                    published.as_of = filter.as_of;
+                    selection.later.push(published.clone());
+                    unread.push(published);
+                }
+            }
         }
-        let descendants = descendants.chunks(CAUSES_PER_FILTER);
-        Ok(Selection {
-            messages,
-            later: descendants.map(Filter::published_by).collect(),
-        })
+        Ok(selection)
     }
 
     pub(super) async fn count_with_content(

@@ -72,7 +72,7 @@ pub enum AdminError {
         /// The unfinished rows, up to 50 of each kind.
         records: Vec<MessageRecord>,
     },
-    /// Everything that is known to belong to the selected messages is erased, but other rows may hold their data too.
+    /// An erasure may have left some of the selected messages' data.
     #[error("{erased} erased, but some data may be left: {}", left.join(". Also, "))]
     PartlyErased {
         /// The number of rows that were changed.
@@ -154,6 +154,17 @@ pub enum AdminError {
     Changed {
         /// The id of the dead letter.
         id: i64,
+    },
+    /// The dead letter cannot be discarded, because that would not stop its replay.
+    #[error(
+        "dead letter {id} was not deleted, because it was replayed and will run as waiting message {waiting}; to stop \
+         it, first run `inbox waiting dead-letter {waiting}`"
+    )]
+    ReplayQueued {
+        /// The id of the dead letter.
+        id: i64,
+        /// The row id of the waiting or running message.
+        waiting: i64,
     },
     /// The consumer has never run with the source that messages were to be reassigned to.
     #[error(
@@ -309,6 +320,7 @@ impl AdminError {
                 | Self::IdTaken { .. }
                 | Self::Conflict { .. }
                 | Self::Changed { .. }
+                | Self::ReplayQueued { .. }
                 | Self::NotWaiting { .. }
                 | Self::NotBlocked { .. }
                 | Self::StillRetrying { .. }

@@ -1,10 +1,13 @@
-//! Finds the data that an erasure could not reach, because nothing proves that it is the selected message's.
+//! Finds the data that an erasure may have left, and says why.
 
 use std::collections::BTreeSet;
+use std::slice;
+
+use inbox_core::__internal::StoredId;
 
 use super::erase::Selection;
 use super::{Admin, AdminError, Filter, Role};
-use crate::db::{InboxDatabase, unidentified_rows};
+use crate::db::{Erasable, InboxDatabase, Timestamped, unidentified_rows};
 use crate::observe::AlertKind;
 use crate::reports::documents::ProcessReport;
 use crate::wording::{quoted, shell_word};
@@ -33,35 +36,87 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         selection: &Selection,
         erased: u64,
     ) -> Result<(), AdminError> {
-        let mut left = self.namesakes(typed, &selection.messages).await?;
+        let mut left = Vec::from_iter(self.arrivals(selection).await?);
+        left.extend(self.namesakes(typed, &selection.messages).await?);
+        left.extend(self.of_ambiguous_cause(selection).await?);
         left.extend(self.unidentified(&selection.messages).await?);
         let reports = self.reports::<ProcessReport>(u32::MAX).await?;
         let quotes = reports.iter().flat_map(|it| quotes(&it.report, selection));
         left.extend(BTreeSet::from_iter(quotes));
+        left.extend(self.unreported(&reports, selection).await?);
         match left.is_empty() {
             true => Ok(()),
             false => Err(AdminError::PartlyErased { erased, left }),
         }
     }
 
+    /// Describes the rows that the filter's `as_of` has excluded.
+    async fn arrivals(&self, selection: &Selection) -> Result<Option<String>, AdminError> {
+        let mut count = 0;
+        for mut filter in selection.all().cloned() {
+            if filter.as_of.take().is_some() {
+                count += self.count_with_content(&Selection::of(filter)).await?;
+            }
+        }
+        let rows = if count == 1 { "row has" } else { "rows have" };
+        let text = format!("{count} {rows} arrived since the confirmation; repeat the command");
+        Ok((count > 0).then_some(text))
+    }
+
     /// Describes the messages that a search for the same id lists too.
     async fn namesakes(&self, typed: &Filter, erased: &Filter) -> Result<Vec<String>, AdminError> {
         let (all, mut left) = (self.in_every_scope(typed).await?, Vec::new());
         let tenant = typed.selected_tenant();
-        let option = tenant.map(|it| format!(" --tenant={}", shell_word(it)));
         for id in all.ids().filter(|id| !erased.includes_message(id, tenant)) {
-            let (messages, later) = (typed.with_resolved_ids([id.to_owned()]), Vec::new());
-            if self
-                .count_with_content(&Selection { messages, later })
-                .await?
-                > 0
-            {
+            let other = Selection::of(typed.with_resolved_ids([id.to_owned()]));
+            if self.count_with_content(&other).await? > 0 {
+                let (name, command) = (quoted(id), command(id, tenant));
                 left.push(format!(
-                    "{} is a separate message; to erase it too, run `inbox erase {} --all-consumers{}`",
-                    quoted(id),
-                    shell_word(id),
-                    option.as_deref().unwrap_or_default(),
+                    "{name} is a separate message; to erase it too, run `{command}`"
                 ));
+            }
+        }
+        Ok(left)
+    }
+
+    async fn of_ambiguous_cause(&self, selection: &Selection) -> Result<Vec<String>, AdminError> {
+        let mut left = Vec::new();
+        for cause in &selection.ambiguous {
+            let published = Selection::of(Filter::published_by(slice::from_ref(cause)));
+            if left.len() < MAX_LISTED && self.count_with_content(&published).await? > 0 {
+                let (id, tenant) = StoredId::from_encoded(cause).split();
+                let (name, command) = (quoted(id), command(id, tenant));
+                left.push(format!(
+                    "the messages that {name} has published remain, because another consumer has a separate message \
+                     with that id; to erase the data of both, run `{command}`"
+                ));
+            }
+        }
+        Ok(left)
+    }
+
+    /// Describes the errors that a running process holds in memory, and will write with its next report.
+    async fn unreported(
+        &self,
+        reports: &[Timestamped<ProcessReport>],
+        selection: &Selection,
+    ) -> Result<BTreeSet<String>, AdminError> {
+        let (now, mut left) = (self.now().await?, BTreeSet::new());
+        for filter in selection.all() {
+            let reading = self.read(|conn, statements| {
+                Box::pin(Erasable::last_failures::<Db>(conn, *statements, filter))
+            });
+            for (name, failed_at) in reading.await? {
+                let mut silent = reports
+                    .iter()
+                    .filter(|it| it.is_running(now) && it.written_at < failed_at);
+                if silent.any(|it| name.is_empty() || it.report.consumers.contains_key(&name)) {
+                    left.insert(format!(
+                        "the last error of {} may quote the data, and is not reported yet; repeat the command after \
+                         the next report",
+                        consumer(&name)
+                    ));
+                }
             }
         }
         Ok(left)
@@ -97,6 +152,19 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     }
 }
 
+fn command(id: &str, tenant: Option<&str>) -> String {
+    let option = tenant.map(|it| format!(" --tenant={}", shell_word(it)));
+    let (id, option) = (shell_word(id), option.unwrap_or_default());
+    format!("inbox erase {id} --all-consumers{option}")
+}
+
+fn consumer(name: &str) -> String {
+    match name {
+        "" => "a message without a handler".to_owned(),
+        name => format!("`{name}`"),
+    }
+}
+
 /// Describes the errors in a report that may quote a selected message. A running process would write them again.
 fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
     let may_be_selected = |id: &Option<String>, tenant: &Option<String>| {
@@ -113,10 +181,7 @@ fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
         if last.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
             || overdue.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
         {
-            let subject = match &**name {
-                "" => "a message without a handler".to_owned(),
-                name => format!("`{name}`"),
-            };
+            let subject = consumer(name);
             texts.push(format!(
                 "the last error of {subject} may quote the data; it leaves `inbox_reports` within two hours"
             ));

@@ -7,6 +7,7 @@ use inbox_core::__internal::MAX_DESTINATION_BYTES;
 use inbox_core::Envelope;
 
 use super::audit::{MAX_NAMED, one_message, some_messages};
+use super::scopes::with_trimmed_ids;
 use super::transaction::BATCH_PAUSE;
 use super::validate::{check_filter, check_text};
 use super::{Admin, AdminError, CanChange, Filter, Page, Progress, ReadOnly, Role};
@@ -100,6 +101,7 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
         filter: &Filter,
     ) -> Result<Page<OutboxEntry>, AdminError> {
         check_filter(filter, "listing the outbox", &[UNSENT, &["after"]])?;
+        let filter = &with_trimmed_ids(filter);
         let reading = self.admin.read(|conn, statements| {
             Box::pin(async move {
                 OutboxRows::<Db>::new(conn, *statements)
@@ -120,26 +122,6 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     pub async fn get(&self, id: impl Into<OutboxId>) -> Result<Option<Envelope>, AdminError> {
         let OutboxId(id) = id.into();
         self.read(move |rows| Box::pin(rows.message(id))).await
-    }
-
-    /// Counts the dead letters that [`retry_all`](Self::retry_all) would retry.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the filter is unsupported or a query fails.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # use inbox_runtime::admin::{Admin, AdminError, Filter};
-    /// # use inbox_runtime::InboxDatabase;
-    /// # async fn example<Db: InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
-    /// let count = admin.outbox().count_dead(&Filter::new().destination("charges")).await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn count_dead(&self, filter: &Filter) -> Result<u64, AdminError> {
-        check_filter(filter, "counting the outbox's dead letters", &[UNSENT])?;
-        Ok(self.ids(OutboxState::Dead, filter).await?.len() as u64)
     }
 
     /// Counts the unsent messages for a destination, which [`redirect`](Self::redirect) would change.

@@ -61,6 +61,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     }
 }
 
+/// Returns a filter that also selects each of its ids without surrounding spaces. Outbox messages have no scope.
+pub(super) fn with_trimmed_ids(filter: &Filter) -> Filter {
+    let ids = filter.unresolved_ids();
+    filter.with_resolved_ids(ids.flat_map(|id| forms(id, &BTreeSet::new())))
+}
+
 /// Returns the id as it is and without surrounding spaces, and both in each scope.
 fn forms(id: &str, scopes: &BTreeSet<String>) -> Vec<String> {
     let in_scopes = |id: &str| {

@@ -48,7 +48,7 @@ mod worker;
 pub(crate) use admin::{
     address::{address, read_server_name},
     audit::AuditRows,
-    erasure::{published_ids, unidentified_rows},
+    erasure::{messages_with_ids, published_locally, unidentified_rows},
     find::{Search, existing_ids},
     scan::{RowKey, Scan},
     traces::{Holder, Traces},

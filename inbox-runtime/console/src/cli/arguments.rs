@@ -581,10 +581,7 @@ pub(super) struct OutboxFilter {
 impl OutboxFilter {
     pub(super) fn build(self, now: SystemTime) -> Filter {
         let filter = message_filter(None, self.tenant, None, self.message_id);
-        let filter = self
-            .destination
-            .into_iter()
-            .fold(filter, Filter::destination);
+        let filter = (self.destination.into_iter()).fold(filter, Filter::destination);
         in_period(filter, self.since, self.until, now)
     }
 }
@@ -607,11 +604,14 @@ pub(super) struct SentFilter {
 
 impl SentFilter {
     pub(super) fn build(self, now: SystemTime) -> Filter {
-        let mut filter = message_filter(None, self.tenant, None, Vec::new());
-        if let Some(destination) = self.destination {
-            filter = filter.destination(destination);
-        }
-        in_period(filter, self.since, self.until, now)
+        let filter = OutboxFilter {
+            destination: self.destination,
+            tenant: self.tenant,
+            message_id: Vec::new(),
+            since: self.since,
+            until: self.until,
+        };
+        filter.build(now)
     }
 }
 

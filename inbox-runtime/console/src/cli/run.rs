@@ -356,7 +356,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 reason,
             },
             CliCommand::Outbox(Outbox::Retry { ids, all, filter }) => match all {
-                true => Action::RetryAllOutbox(filter.build(now)),
+                true => Action::RetryAllOutbox(filter.build(now), None),
                 false => Action::rows(RowAction::RetryOutbox, ids),
             },
             CliCommand::Outbox(Outbox::Redirect { from, to }) => {
@@ -563,7 +563,7 @@ impl<Db: InboxDatabase> Run<'_, Db> {
             {
                 return Ok(false);
             }
-            action.limit_count(confirmation.count);
+            action.limit_to_rows(confirmation.listed);
             output.print(&format!(
                 "Running as {by}: {}.",
                 format::line(&confirmation.text)

@@ -16,18 +16,24 @@ pub(super) fn check_parameters(url: &str) -> Result<(), String> {
     let is_known = |name: &str| {
         known.split(' ').any(|it| it == name) || (known == POSTGRES && name.starts_with("options["))
     };
-    // A password that was not encoded may contain `?`, and must not be quoted as a parameter.
-    let address = url.rsplit_once('@').map_or(url, |(_, address)| address);
-    let query = address.split_once('?').map_or("", |(_, query)| query);
+    let query = url.split_once('?').map_or("", |(_, query)| query);
     let pairs: Vec<(String, String)> = serde_urlencoded::from_str(query).unwrap_or_default();
     let Some((name, _)) = pairs.iter().find(|(name, _)| !is_known(name)) else {
         return Ok(());
     };
     let remedy = match &*name.to_lowercase() {
         "schema" | "currentschema" | "search_path" => "pass the schema with --schema instead",
+        // The name may be a part of a password that was not encoded, so it must not be quoted.
+        _ if query.contains('@') => {
+            return Err(
+                "the database URL has a parameter that is not supported; remove it, or write a `?` in the password as `%3F`"
+                    .to_owned(),
+            );
+        }
         _ => "remove it",
     };
     Err(format!(
-        "the parameter {name:?} of the database URL is not supported; {remedy}"
+        "the parameter \"{}\" of the database URL is not supported; {remedy}",
+        crate::format::line(name)
     ))
 }

@@ -239,9 +239,11 @@ impl<Db: InboxDatabase> Dashboard<Db> {
             .by
             .ok_or_else(|| forbidden("you have read-only access"))?;
         // Take the action and its confirmation only from the form. A link on another site could set query parameters.
-        let mut form = ["token", "action", "target", "sure", "as_of", "count"]
-            .iter()
-            .fold(page_request.params.clone(), |form, name| form.without(name));
+        let mut form = [
+            "token", "action", "target", "sure", "as_of", "count", "digest",
+        ]
+        .iter()
+        .fold(page_request.params.clone(), |form, name| form.without(name));
         form.add(&to_bytes(body, MAX_FORM_BYTES).await.unwrap_or_default());
         if !token.accepts(&request.headers, form.get("token")) {
             return Err(forbidden(

@@ -15,6 +15,7 @@ use super::request::{PageError, PageRequest, Params, microseconds};
 use crate::action::Action;
 use crate::format::line;
 use crate::found;
+use crate::listed::Listed;
 use crate::rows::RowAction;
 
 /// How long the browser waits for an action. A slower one continues in the background.
@@ -36,9 +37,11 @@ pub(super) async fn change<Db: InboxDatabase>(
     if form.get("sure") == Some("all-consumers") {
         action.allow_all_consumers();
     }
-    if let Some(count) = form.number("count")? {
-        action.limit_count(count.unsigned_abs());
-    }
+    let listed = form.number("count")?.zip(form.number("digest")?);
+    action.limit_to_rows(listed.map(|(count, digest)| Listed {
+        count: count.unsigned_abs(),
+        digest,
+    }));
     let confirmation = match form.get("sure") {
         Some(_) => Ok(None),
         None => action.confirmation(admin).await,
@@ -55,6 +58,10 @@ pub(super) async fn change<Db: InboxDatabase>(
         let to_forget = "use \"Forget\" on the page of each dead letter instead";
         let warnings = action.warnings(admin, to_forget).await?;
         let installation = admin.installation().await?;
+        let mut confirmed = form.with("as_of", microseconds(as_of));
+        if let Some(Listed { count, digest }) = confirmation.listed {
+            confirmed = confirmed.with("count", count).with("digest", digest);
+        }
         let question = html! {
             div.banner.confirmation {
                 h1 { "Are you sure?" }
@@ -65,7 +72,7 @@ pub(super) async fn change<Db: InboxDatabase>(
                 }
                 @for warning in &warnings { p { (with_code(warning)) } }
                 form.heading method="post" {
-                    @for (name, value) in form.with("as_of", microseconds(as_of)).with("count", confirmation.count).pairs() {
+                    @for (name, value) in confirmed.pairs() {
                         input type="hidden" name=(name) value=(value);
                     }
                     @if action.lacks_consumer() {
@@ -175,7 +182,7 @@ fn message_action(form: &Params) -> Result<Action, PageError> {
                 "discard-all" => Action::DiscardAll(form.filter()?),
                 "retry-all" => Action::RetryAllNow(form.filter()?),
                 "erase" => Action::Erase(form.filter()?),
-                "outbox-retry-all" => Action::RetryAllOutbox(form.without("state").filter()?),
+                "outbox-retry-all" => Action::RetryAllOutbox(form.without("state").filter()?, None),
                 "outbox-resend" => Action::Resend(form.filter()?),
                 _ => return Err(invalid("nothing is selected; select at least one row")),
             });

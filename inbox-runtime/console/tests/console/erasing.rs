@@ -10,6 +10,7 @@ use inbox_runtime::{Envelope, HandlerError, MessageId, Place, SourceConfig, Tx, 
 
 use crate::cli::{asked, inbox, url_of};
 use crate::dashboard::serve;
+use crate::results::{confirmation, submit};
 
 /// Searches every column of every table of the inbox, and returns the tables with `marker`, without their prefix.
 pub(crate) async fn leaks<Db: TestDatabase>(sandbox: &Sandbox<Db>, marker: &str) -> Vec<String> {
@@ -81,6 +82,117 @@ on_each_database_tiered!(
             return Err(HandlerError::reject(format!("{} is closed", order.account)));
         }
         Ok(Db::bill(tx, &order, id.as_str()).await?)
+    }
+
+    /// Hands each order to the consumer that its account names, always under the same id.
+    #[inbox_handler(consumer = "desk", from = "orders")]
+    async fn hand_over(order: OrderPlaced, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        let job = tx.publish(&order.account[..3], &order);
+        Ok(job.id("job-1").local().await.map(drop)?)
+    }
+
+    #[inbox_handler(consumer = "ada", from = "ada")]
+    async fn for_ada(order: OrderPlaced, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Ok(tx.publish("receipts", &order).await.map(drop)?)
+    }
+
+    #[inbox_handler(consumer = "bob", from = "bob")]
+    async fn for_bob(order: OrderPlaced, tx: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Ok(tx.publish("receipts", &order).await.map(drop)?)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_erasure_stops_at_a_local_id_that_another_message_has_too() {
+        let sandbox = &Db::fresh(10).await;
+        let service = sandbox
+            .inbox()
+            .source("ada", SourceConfig::local())
+            .source("bob", SourceConfig::local())
+            .register(hand_over::handler())
+            .register(for_ada::handler())
+            .register(for_bob::handler())
+            .relay(sandbox.broker.clone());
+        let running = service.fast_polls().start().await;
+        sandbox.publish(of("ada-secret", "m-1"));
+        sandbox.publish(of("bob-secret", "m-2"));
+        let sent = "inbox_outbox WHERE status = 'sent' AND destination = 'receipts'";
+        sandbox.until_count(2, sent).await;
+        running.stop().await;
+        let url = &url_of(sandbox);
+
+        let result = inbox(url, "erase m-1 --all-consumers --yes", 1).await;
+        let remedy = "erase job-1 --all-consumers";
+        assert!(result.contains(remedy), "{result}");
+        assert_eq!(leaks(sandbox, "ada-secret").await, ["outbox"]);
+        assert_eq!(leaks(sandbox, "bob-secret").await, ["messages", "outbox"]);
+        inbox(url, &format!("{remedy} --yes"), 0).await;
+        assert_eq!(leaks(sandbox, "ada-secret").await, [""; 0]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_erasure_reaches_what_was_confirmed_with_its_keys_and_lists_later_rows() {
+        let sandbox = &Db::fresh(10).await;
+        let orders =
+            SourceConfig::new(sandbox.broker.queue("orders")).tenant(Place::Header("to".into()));
+        let service = sandbox.builder().source("orders", orders);
+        let service = service.register(pass_on::handler());
+        let running = service
+            .relay(sandbox.broker.clone())
+            .fast_polls()
+            .start()
+            .await;
+        let receive = async |account: &str, count| {
+            let body = format!(r#"{{"account":"{account}","amount":1}}"#);
+            let message = order(&format!("m-{count}")).with_body(body);
+            sandbox.publish(message.key(account).header("to", "acme"));
+            for rows in [
+                "inbox_outbox WHERE status = 'sent'",
+                "inbox_messages WHERE done_at IS NOT NULL",
+            ] {
+                sandbox.until_count(count, rows).await;
+            }
+        };
+        receive("ada-secret", 1).await;
+        let dashboard = &serve(&sandbox.pool).await;
+        let form = confirmation(dashboard, "action=erase&tenant=acme".to_owned()).await;
+        // SQLite's clock has milliseconds.
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        receive("bob-secret", 2).await;
+        running.stop().await;
+        // A process that is killed after the commit has not advanced the key.
+        let unadvanced = "UPDATE inbox_messages SET claimed_at = done_at, done_at = NULL";
+        sandbox.run(unadvanced).await;
+
+        let page = submit(dashboard, &form).await;
+        assert!(page.contains("2 rows have arrived"), "{page}");
+        assert_eq!(leaks(sandbox, "ada-secret").await, [""; 0]);
+        assert_eq!(leaks(sandbox, "bob-secret").await, ["messages", "outbox"]);
+        let url = &url_of(sandbox);
+        inbox(url, "erase --tenant acme --all-consumers --yes", 0).await;
+        assert_eq!(leaks(sandbox, "bob-secret").await, [""; 0]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_erasure_names_a_process_that_has_yet_to_report_the_error() {
+        let sandbox = &Db::fresh(10).await;
+        let service = sandbox.inbox().register(charge::handler());
+        let running = service
+            .report_interval(Duration::from_mins(1))
+            .start()
+            .await;
+        sandbox
+            .until_count(1, "inbox_reports WHERE kind = 'process'")
+            .await;
+        sandbox.deliver(of("bob-secret", "m-2")).await;
+        sandbox.deliver(of("ada-secret", "bad-1")).await;
+        let url = &url_of(sandbox);
+        inbox(url, "dead-letters discard 1 --yes", 0).await;
+
+        inbox(url, "erase m-2 --all-consumers --yes", 0).await;
+        let result = inbox(url, "erase bad-1 --all-consumers --yes", 1).await;
+        assert!(result.contains("last error of `billing`"), "{result}");
+        running.stop().await;
+        assert_eq!(leaks(sandbox, "ada-secret").await, ["reports"]);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -169,9 +281,7 @@ on_each_database_tiered!(
         sandbox.until_count(0, "inbox_messages").await;
         running.stop().await;
         is_left(remedy).await;
-        let page =
-            crate::results::submit(&serve(&sandbox.pool).await, "action=erase&message_id=m-1")
-                .await;
+        let page = submit(&serve(&sandbox.pool).await, "action=erase&message_id=m-1").await;
         assert!(
             page.contains("Partly erased") && page.contains(remedy),
             "{page}"

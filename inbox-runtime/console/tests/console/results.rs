@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use inbox_guarantees::http::Client;
 use inbox_guarantees::{TestDatabase as _, eventually, on_each_database_tiered, order};
-use inbox_runtime::admin::{Filter, Reassignment};
+use inbox_runtime::admin::{DeadLetterState, Filter, Reassignment};
+use inbox_runtime::monitor::AlertKind;
 use sqlx::Postgres;
 
 use crate::cli::{inbox, url_of};
@@ -21,15 +22,15 @@ pub(crate) async fn submit(url: &str, form: &str) -> String {
 }
 
 /// Returns the form that the confirmation page of an action would send.
-async fn confirmation(url: &str, form: String) -> String {
+pub(crate) async fn confirmation(url: &str, form: String) -> String {
     let page = submit(url, &form).await;
+    assert!(page.contains("Are you sure?"), "{page}");
     let value = |name| {
-        let (_, rest) = page
-            .split_once(&format!(r#"name="{name}" value=""#))
-            .expect(&page);
-        format!("&{name}={}", rest.split('"').next().unwrap())
+        let (_, rest) = page.split_once(&format!(r#"name="{name}" value=""#))?;
+        Some(format!("&{name}={}", rest.split('"').next()?))
     };
-    form + &["as_of", "count", "sure"].map(value).concat()
+    let names = ["as_of", "count", "digest", "sure"];
+    form + &String::from_iter(names.into_iter().filter_map(value))
 }
 
 async fn assert_says(url: &str, arguments: &str, status: i32, text: &str) {
@@ -85,13 +86,85 @@ on_each_database_tiered!(
 
         inbox(url, &format!("dead-letters replay {plain}"), 0).await;
         let discard = format!("dead-letters discard {plain} --yes");
-        assert_says(url, &discard, 1, "will run as waiting message").await;
+        assert_says(url, &discard, 2, "will run as waiting message").await;
         assert_eq!(
             sandbox
                 .count("inbox_dead_letters WHERE status = 'replayed'")
                 .await,
             1
         );
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_discard_finds_a_replay_whose_id_is_read_again() {
+        let incident = Incident::<Db>::new().await;
+        let (sandbox, url) = (&incident.sandbox, &url_of(&incident.sandbox));
+        let letter = "inbox_dead_letters WHERE message_id = 'bad-1'";
+        let id = incident.id(letter).await;
+        // An earlier version of the service could not read the id, and the message now has to wait.
+        let unreadable = format!(
+            "UPDATE inbox_dead_letters SET message_id = NULL, reason = 'invalid_id', \
+             headers = replace(headers, 'bad-1', 'slow-9') WHERE id = {id}"
+        );
+        sandbox.run(&unreadable).await;
+        let admin = sandbox.admin().await;
+        let replayed = Filter::new().all_consumers();
+        let replayed = replayed.state(DeadLetterState::Replayed);
+        let is_refused = async |row: &str| {
+            sandbox.until_count(1, row).await;
+            let text = format!("waiting message {}", incident.id(row).await);
+            assert_says(url, &format!("dead-letters discard {id} --yes"), 2, &text).await;
+            let report = admin.dead_letters().forget_all(&replayed, drop).await;
+            assert_eq!(report.unwrap().errors.len(), 1);
+            assert_eq!(admin.dead_letters().count(&replayed).await.unwrap(), 1);
+        };
+
+        admin.pause("billing").await.unwrap();
+        eventually("the pause is in effect", || async {
+            let status = Box::pin(admin.status()).await.unwrap();
+            let mut alerts = status.processes.iter().flat_map(|it| &it.alerts);
+            alerts.any(|it| {
+                it.subject.consumer.as_deref() == Some("billing") && it.kind == AlertKind::Paused
+            })
+        })
+        .await;
+        admin.dead_letters().replay(id).await.unwrap();
+        is_refused("inbox_messages WHERE message_id IS NULL").await;
+        admin.resume("billing").await.unwrap();
+        is_refused("inbox_messages WHERE message_id = 'slow-9'").await;
+
+        incident.world.fix();
+        inbox(url, "waiting retry --all --consumer billing --yes", 0).await;
+        sandbox
+            .until_count(1, "ledger WHERE msg_id = 'slow-9'")
+            .await;
+        inbox(url, &format!("dead-letters discard {id} --yes"), 0).await;
+        incident.running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_retry_of_the_outbox_takes_no_other_row_in_place_of_a_confirmed_one() {
+        let incident = Incident::<Db>::new().await;
+        let (sandbox, url) = (&incident.sandbox, &serve(&incident.sandbox.pool).await);
+        sandbox.publish(order("loud-2").with_body(r#"{"account":"acc-2","amount":1}"#));
+        let dead = "inbox_outbox WHERE status = 'dead'";
+        sandbox.until_count(2, dead).await;
+        incident.running.stop().await;
+        let set = |status, cause| {
+            format!("UPDATE inbox_outbox SET status = '{status}' WHERE caused_by = '{cause}'")
+        };
+        sandbox.run(&set("pending", "loud-1")).await;
+        let form = confirmation(url, "action=outbox-retry-all".to_owned()).await;
+        sandbox.run(&set("dead", "loud-1")).await;
+
+        let page = submit(url, &form).await;
+        assert!(page.contains("Nothing was changed"), "{page}");
+        assert_eq!(sandbox.count(dead).await, 2);
+
+        let ids = sandbox.texts("SELECT message_id FROM inbox_outbox").await;
+        let padded = Filter::new().message_ids([format!(" {} ", ids[0])]);
+        let outbox = sandbox.admin().await.outbox();
+        assert_eq!(outbox.retry_all(&padded).await.unwrap(), 1);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -333,6 +406,7 @@ async fn a_selection_that_cannot_match_is_an_error() {
     for (parameter, remedy) in [
         ("currentSchema=shop", "--schema"),
         ("ssl=true", "remove it"),
+        ("application_name=ada@desk&schema=shop", "--schema"),
     ] {
         assert_says(&format!("{url}{separator}{parameter}"), "status", 2, remedy).await;
     }

@@ -193,7 +193,7 @@ impl<Db: InboxDatabase, R: CanChange> Bulk<'_, Db, R> {
                             }
                             Change::Discard(record) => {
                                 match letters
-                                    .find_and_discard(session, id, Some(entry.is_open()), record)
+                                    .find_and_discard(session, id, Some(entry), record)
                                     .await
                                 {
                                     // Forgetting a message deletes all of its records at once.

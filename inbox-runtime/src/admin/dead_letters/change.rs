@@ -56,12 +56,12 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
     pub(super) async fn discard_one(
         &self,
         id: i64,
-        was_open: Option<bool>,
+        seen: Option<&DeadLetterEntry>,
         record: Record,
     ) -> Result<(), AdminError> {
         self.admin
             .with_session(&subject(id), |session, _| {
-                Box::pin(self.find_and_discard(session, id, was_open, record))
+                Box::pin(self.find_and_discard(session, id, seen, record))
             })
             .await
     }
@@ -80,12 +80,12 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         &self,
         session: &mut Session<Db>,
         id: i64,
-        was_open: Option<bool>,
+        seen: Option<&DeadLetterEntry>,
         record: Record,
     ) -> Result<(), AdminError> {
         let entry = self.find(session, id).await?;
         record.check_exists(&entry)?;
-        if was_open.is_some_and(|was_open| was_open != entry.is_open()) {
+        if seen.is_some_and(|seen| has_changed(seen, &entry)) {
             return Err(AdminError::Changed { id });
         }
         self.try_discard(session, &[entry], record).await
@@ -169,6 +169,10 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         if !is_claimed {
             self.admin.begin(session).await?;
         }
+        // Deleting a dead letter would not stop its replay. A later replay counts as a change below.
+        if let Some((id, waiting)) = session.messages().queued_replay(entries).await? {
+            return Err(AdminError::ReplayQueued { id, waiting });
+        }
         for entry in entries {
             let id = entry.id.0;
             // Another open dead letter with this id still needs the attempt count to block its message.
@@ -184,7 +188,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             // A failed replay may have reopened the dead letter, which is then the only copy of the message.
             let locked = lock(session, entry, entries).await?;
             record.check_exists(&locked)?;
-            if locked.is_open() != entry.is_open() {
+            if has_changed(entry, &locked) {
                 return Err(AdminError::Changed { id });
             }
             if record == Record::Keep {
@@ -267,6 +271,11 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         // For a single message, a purge removed the claim in between, or a trigger suppresses claims.
         Err(AdminError::busy(&subject_of(entries), None))
     }
+}
+
+/// Returns `true` if a dead letter was replayed or reopened between two reads.
+const fn has_changed(before: &DeadLetterEntry, now: &DeadLetterEntry) -> bool {
+    before.is_open() != now.is_open() || before.replays != now.replays
 }
 
 /// Returns the key whose claim a replay holds, because the message may be queued under it.

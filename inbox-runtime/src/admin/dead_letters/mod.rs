@@ -291,14 +291,15 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
     /// with another type or payload becomes a `blocked` dead letter. To let a producer send the message again, use
     /// [`forget`](Self::forget).
     ///
-    /// A replay that is already queued still runs. If the message was blocking an ordering key, the key is unblocked.
+    /// If the message was blocking an ordering key, the key is unblocked.
     ///
     /// `id` is the dead letter's id, not the message id.
     ///
     /// # Errors
     ///
-    /// Returns [`AdminError::DeadLetterNotFound`] if the dead letter does not exist, [`AdminError::Changed`] if it is
-    /// replayed or its message fails again during the call, or an error if a statement fails.
+    /// Returns [`AdminError::ReplayQueued`] while a replay of the dead letter waits or runs, and
+    /// [`AdminError::Changed`] if it is replayed or its message fails again during the call. Also returns an error if
+    /// the dead letter does not exist or a statement fails.
     pub async fn discard(&self, id: impl Into<DeadLetterId>) -> Result<(), AdminError>
     where
         R: CanChange,
@@ -338,9 +339,10 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         R: CanChange,
     {
         // Read first: on SQLite, the audit entry waits for any transaction that is reopening this dead letter.
-        let was_open = self.get(id).await.ok().map(|letter| letter.entry.is_open());
-        let action = format!("{} dead letter {id}{}", record.verb(), self.named(id).await);
-        let work = self.discard_one(id, was_open, record);
+        let seen = self.entry(id).await.ok();
+        let message = String::from_iter(seen.iter().map(message_of));
+        let action = format!("{} dead letter {id}{message}", record.verb());
+        let work = self.discard_one(id, seen.as_ref(), record);
         self.admin
             .audited(action, work, |()| "deleted".to_owned())
             .await
@@ -527,13 +529,7 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
 
     /// Names a dead letter's message for the audit log. The action itself reports a row that cannot be read.
     async fn named(&self, id: i64) -> String {
-        String::from_iter(self.entry(id).await.iter().map(|it| {
-            one_message(
-                it.consumer.as_deref(),
-                it.message_id.as_deref(),
-                it.tenant.as_deref(),
-            )
-        }))
+        String::from_iter(self.entry(id).await.iter().map(message_of))
     }
 
     async fn first_named(&self, filter: &Filter) -> String {
@@ -542,4 +538,12 @@ impl<Db: InboxDatabase, R: Role> DeadLetters<Db, R> {
         let entries = page.iter().flat_map(|it| &it.entries);
         some_messages(entries.filter_map(|it| it.message_id.as_deref()))
     }
+}
+
+fn message_of(entry: &DeadLetterEntry) -> String {
+    one_message(
+        entry.consumer.as_deref(),
+        entry.message_id.as_deref(),
+        entry.tenant.as_deref(),
+    )
 }

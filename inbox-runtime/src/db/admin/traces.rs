@@ -3,11 +3,15 @@
 use inbox_core::__internal::PayloadHash;
 
 use crate::db::database::Storing;
+use crate::db::driver::dialect::id_list;
+use crate::db::driver::query::Query;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey, ExistingClaim};
 use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::content::{Difference, Received};
 use crate::db::values::dead_letter::DeadLetterEntry;
+use crate::db::values::status::IS_OPEN;
 use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
 
 /// The message that a claim or a row belongs to, seen from a dead letter.
@@ -58,6 +62,39 @@ impl<Db: Storing> StoredRows<'_, Db> {
             traces.waiting = Some(Holder::Own);
         }
         Ok(traces)
+    }
+
+    /// Returns one of these dead letters whose replay waits or runs, and the row of that replay.
+    pub(crate) async fn queued_replay(
+        &mut self,
+        entries: &[DeadLetterEntry],
+    ) -> sqlx::Result<Option<(i64, i64)>> {
+        const HAS_KEY: &str =
+            "queued.message_id = letter.message_id AND queued.consumer_name = letter.consumer_name";
+        let is_replayed = |it: &&DeadLetterEntry| !it.is_open() && it.discarded_at.is_none();
+        let (keeps_id, reads_id): (Vec<_>, Vec<_>) = (entries.iter().filter(is_replayed))
+            .partition(|it| ClaimKey::of_dead_letter(it).is_some() && !it.failed_for_taken_id());
+        // Once such a replay has its id, only its content links it to the dead letter. No index finds that.
+        let has_content = format!(
+            "({IS_REPLAY_OF_LETTER}) OR (queued.source = letter.source AND queued.headers = letter.headers \
+             AND queued.payload = letter.payload)"
+        );
+        let letters = &Db::table_names(self.statements).dead_letters;
+        for (entries, is_replay) in [(keeps_id, HAS_KEY), (reads_id, &*has_content)] {
+            if entries.is_empty() {
+                continue;
+            }
+            let select = Query::<Db>::new(format!(
+                "SELECT letter.id, queued.id FROM {letters} AS letter JOIN {} AS queued ON {is_replay} \
+                 WHERE letter.id IN ({}) AND queued.{IS_OPEN} LIMIT 1",
+                self.table,
+                id_list(entries.iter().map(|it| it.id.0)),
+            ));
+            if let Some(row) = select.uncached().optional(self.conn).await? {
+                return Ok(Some((row.integer(0)?, row.integer(1)?)));
+            }
+        }
+        Ok(None)
     }
 
     async fn traces_under(

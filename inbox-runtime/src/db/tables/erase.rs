@@ -5,17 +5,22 @@
 //! A replay or rerun checks for the mark under the row's lock, or it could queue a message that was just emptied.
 
 use std::collections::BTreeSet;
+use std::time::SystemTime;
 
 use super::filter::Filter;
 use crate::db::driver::dialect::{Dialect, has_id, list, only_if};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
+use crate::db::driver::time::microseconds;
 use crate::db::values::letter_status::IS_CLOSED_LETTER;
 use crate::db::values::status::IS_OVER;
 use crate::db::values::status::OutboxStatus::Sent;
 
 /// The condition that a stored message, dead letter or outbox row was not erased.
 pub(in crate::db) const IS_NOT_ERASED: &str = "erased_at IS NULL";
+
+/// The same for the tables with an ordering key, which format 1 did not erase.
+const HAS_CONTENT_OR_KEY: &str = "(erased_at IS NULL OR ordering_key IS NOT NULL)";
 
 /// A table that holds data from messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +36,7 @@ pub(crate) enum Erasable {
 #[derive(Debug)]
 pub(crate) struct ErasableRow {
     /// The row id. Steps and attempts have none.
-    number: i64,
+    pub(in crate::db) number: i64,
     message_id: String,
     /// Set for steps and attempts, because another consumer's message can have the same id as a local one.
     consumer: Option<String>,
@@ -69,7 +74,7 @@ impl Erasable {
         statements: &Db::Statements,
         filter: &Filter,
     ) -> sqlx::Result<u64> {
-        let select = self.select::<Db>(statements, filter, "count(*)", 1);
+        let select = self.select_content::<Db>(statements, filter, "count(*)", 1);
         select.one(conn).await?.integer(0)
     }
 
@@ -86,7 +91,7 @@ impl Erasable {
         } else {
             ("0", "consumer_name")
         };
-        let select = self.select::<Db>(
+        let select = self.select_content::<Db>(
             statements,
             filter,
             &format!("{number} AS id, message_id, {consumer} AS consumer"),
@@ -98,6 +103,23 @@ impl Erasable {
             .iter()
             .map(ErasableRow::read)
             .collect()
+    }
+
+    /// Returns when the matching messages last failed for each consumer, even if they are erased.
+    pub(crate) async fn last_failures<Db: Dialect>(
+        conn: &mut Db::Connection,
+        statements: &Db::Statements,
+        filter: &Filter,
+    ) -> sqlx::Result<Vec<(String, SystemTime)>> {
+        let time = Db::epoch_microseconds("max(last_failed_at)");
+        let (columns, mut failures) = (format!("consumer_name, {time}"), Vec::new());
+        for table in [Self::DeadLetters, Self::Attempts] {
+            let select = table.select::<Db>(statements, filter, &columns, "GROUP BY consumer_name");
+            for row in select.all(conn).await? {
+                failures.push((row.optional_text(0)?.unwrap_or_default(), row.time(1)?));
+            }
+        }
+        Ok(failures)
     }
 
     /// Erases those of `rows` that are finished, and returns their number.
@@ -116,12 +138,10 @@ impl Erasable {
                 &*format!("{emptied}, failure = '', cause = NULL"),
                 IS_CLOSED_LETTER,
             ),
-            // A row needs its key until that has advanced, which sets `done_at`.
+            // A row needs its key until that has advanced, which clears `claimed_at`.
             Self::Messages => (
-                &*format!(
-                    "{emptied}, last_error = NULL, ordering_key = CASE WHEN done_at IS NULL THEN ordering_key END"
-                ),
-                IS_OVER,
+                &*format!("{emptied}, last_error = NULL, ordering_key = NULL"),
+                &*format!("{IS_OVER} AND claimed_at IS NULL"),
             ),
             Self::Outbox => (
                 &*format!("{emptied}, failure = NULL, ordering_key = NULL"),
@@ -155,22 +175,46 @@ impl Erasable {
     fn table_and_content(self, tables: &TableNames) -> (&str, &'static str) {
         match self {
             Self::DeadLetters => (&tables.dead_letters, IS_NOT_ERASED),
-            Self::Messages => (&tables.messages, IS_NOT_ERASED),
-            Self::Outbox => (&tables.outbox, IS_NOT_ERASED),
+            Self::Messages => (&tables.messages, HAS_CONTENT_OR_KEY),
+            Self::Outbox => (&tables.outbox, HAS_CONTENT_OR_KEY),
             Self::Steps => (&tables.steps, "length(result) > 0"),
             Self::Attempts => (&tables.attempts, "last_failure <> ''"),
         }
     }
 
-    fn select<'f, Db: Dialect>(
+    /// Selects the rows that have content, and had it at the filter's `as_of`.
+    fn select_content<'f, Db: Dialect>(
         self,
         statements: &Db::Statements,
         filter: &'f Filter,
         columns: &str,
         limit: usize,
     ) -> Query<'f, Db> {
+        let written_at = Db::epoch_microseconds(match self {
+            Self::DeadLetters => "first_failed_at",
+            Self::Messages => "stored_at",
+            Self::Outbox => "sent_at",
+            Self::Steps => "written_at",
+            Self::Attempts => "last_failed_at",
+        });
+        let existed = (filter.as_of.map(microseconds))
+            .map(|time| format!("AND COALESCE({written_at}, 0) <= {time}"))
+            .unwrap_or_default();
+        let (_, has_content) = self.table_and_content(Db::table_names(statements));
+        let rest = format!("AND {has_content} {existed} LIMIT {limit}");
+        self.select(statements, filter, columns, &rest)
+    }
+
+    /// `rest` continues the WHERE clause.
+    fn select<'f, Db: Dialect>(
+        self,
+        statements: &Db::Statements,
+        filter: &'f Filter,
+        columns: &str,
+        rest: &str,
+    ) -> Query<'f, Db> {
         let tables = Db::table_names(statements);
-        let (table, has_content) = self.table_and_content(tables);
+        let (table, _) = self.table_and_content(tables);
         let of_outbox = outbox_tenants::<Db>();
         let tenant = match self {
             Self::DeadLetters => "tenant",
@@ -187,7 +231,7 @@ impl Erasable {
                 }
                 Self::Outbox => by_cause_or_own_id(tables, filter, matches),
             };
-            format!("SELECT {columns} FROM {rows} AND {has_content} LIMIT {limit}")
+            format!("SELECT {columns} FROM {rows} {rest}")
         })
     }
 }
@@ -248,7 +292,7 @@ fn by_cause_or_own_id(tables: &TableNames, filter: &Filter, matches: &str) -> St
 pub(in crate::db) fn outbox_by_cause(tables: &TableNames, filter: &Filter) -> String {
     format!(
         "(SELECT COALESCE(caused_by, message_id) AS message_id, message_id AS published_id, id, destination, status, \
-         tenant, erased_at, failure, created_at, sent_at FROM {} WHERE caused_by IS NOT NULL OR (TRUE{})) AS published",
+         tenant, ordering_key, erased_at, failure, created_at, sent_at FROM {} WHERE caused_by IS NOT NULL OR (TRUE{})) AS published",
         tables.outbox,
         filter.unless_by_cause(""),
     )

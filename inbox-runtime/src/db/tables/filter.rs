@@ -1,6 +1,6 @@
 //! The filter for every list and bulk action of `Admin`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::SystemTime;
 
@@ -45,7 +45,7 @@ pub struct Filter {
     /// Whether the ids already have their scopes. A bulk action resolves them once, because it removes its matches.
     pub(in crate::db) is_resolved: bool,
     /// The stored ids of local messages. Only the messages that they have published are selected.
-    pub(in crate::db) causes: Option<Vec<String>>,
+    pub(in crate::db) causes: Option<BTreeSet<String>>,
     pub(in crate::db) containing: Option<String>,
     pub(in crate::db) state: Option<DeadLetterState>,
     pub(crate) waiting_state: Option<WaitingState>,
@@ -53,7 +53,7 @@ pub struct Filter {
     pub(in crate::db) ordering_key: Option<[String; 3]>,
     pub(in crate::db) since: Option<SystemTime>,
     pub(in crate::db) until: Option<SystemTime>,
-    pub(in crate::db) as_of: Option<SystemTime>,
+    pub(crate) as_of: Option<SystemTime>,
     pub(in crate::db) oldest_first: bool,
     pub(in crate::db) after: Option<i64>,
     pub(crate) limit: Option<u32>,
@@ -341,7 +341,8 @@ impl Filter {
     }
 
     /// Excludes messages that failed or were processed after `time`, by the database's clock. A waiting message is
-    /// excluded if it was received or first failed after that time, and an outbox message if it was written or sent.
+    /// excluded if it was received or first failed after that time, and an outbox message if it was written or sent. An
+    /// erasure leaves out the rows that were written after that time.
     ///
     /// Pass [`Admin::now`](crate::admin::Admin::now) before you show a count and ask for confirmation. The action then
     /// leaves newer entries alone.
@@ -474,7 +475,7 @@ impl Filter {
     /// Creates a filter for the messages that these local messages have published. It takes their stored ids.
     pub(crate) fn published_by(causes: &[String]) -> Self {
         Self {
-            causes: Some(causes.to_vec()),
+            causes: Some(causes.iter().cloned().collect()),
             ..Self::default()
         }
     }
@@ -490,7 +491,7 @@ impl Filter {
     /// Returns `true` if a message meets the conditions on ids and tenants.
     pub(crate) fn includes_message(&self, id: &str, tenant: Option<&str>) -> bool {
         let has_id = |ids: &BTreeMap<_, _>| ids.contains_key(id);
-        let is_cause = |ids: &Vec<String>| ids.iter().any(|it| *it == stored_id(id, tenant));
+        let is_cause = |ids: &BTreeSet<String>| ids.contains(&*stored_id(id, tenant));
         self.message_ids.as_ref().is_none_or(has_id)
             && self.causes.as_ref().is_none_or(is_cause)
             && self.tenant.as_deref().is_none_or(|it| Some(it) == tenant)

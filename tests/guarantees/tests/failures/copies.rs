@@ -226,7 +226,8 @@ on_each_database!(
             let sandbox = Db::fresh(10).await;
             let admin = sandbox.admin().await;
             let builder = sandbox.inbox_with(Capabilities::new().retries_vary(retries_vary));
-            let running = configured(builder, handler, &["m-1", "erased"])
+            // A report could quote the erased message's error.
+            let running = configured(builder.report_interval(None), handler, &["m-1", "erased"])
                 .start()
                 .await;
             for id in ["m-1", "erased"] {

@@ -129,6 +129,10 @@ impl State {
         self.is_dead() || self.letter == Some(Letter::Discarded { was_open: true })
     }
 
+    fn has_queued_replay(self) -> bool {
+        self.letter == Some(Letter::Replayed) && self.is_waiting()
+    }
+
     fn is_waiting(self) -> bool {
         self.row.is_some_and(|row| row != Row::Blocking)
     }
@@ -503,6 +507,9 @@ impl Service {
                 self.add_unrouted_row(number, true);
             }
             RetryUnrouted(_) => self.unrouted = Some(number).zip(DUE),
+            Discard | Forget if self.state(number).has_queued_replay() => {
+                self.events.is_refused = true
+            }
             Discard => self.discard(number),
             Forget => {
                 self.discard(number);

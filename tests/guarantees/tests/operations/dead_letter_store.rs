@@ -788,6 +788,8 @@ on_each_database_tiered!(
             let id = keeper.keep(DeadLetterReason::Rejected, &order(id)).await;
             dead_letters.replay(id).await.unwrap();
         }
+        // A dead letter cannot be discarded until its replay has finished.
+        sandbox.run("DELETE FROM inbox_messages").await;
         // Runs after the first discard, when both have been selected.
         let fail_again = |progress: inbox_runtime::admin::Progress| {
             if progress.done == 1 {
@@ -854,7 +856,7 @@ on_each_database_tiered!(
             "its dead letter is open"
         );
 
-        // Failures counted after a replay belong to the replayed message, so a discard keeps them.
+        // A discard would not stop a replay, so it changes nothing, including the replay's count of failures.
         assert_eq!(
             dead_letters.replay(other).await.unwrap(),
             ReplayOutcome::Queued
@@ -862,7 +864,11 @@ on_each_database_tiered!(
         let sql = "INSERT INTO inbox_attempts (message_id, consumer_name, attempts, last_failure) \
                    VALUES ('m-2', 'billing', 1, 'x')";
         sandbox.run(sql).await;
-        dead_letters.discard(other).await.unwrap();
+        let refused = dead_letters.discard(other).await;
+        assert!(
+            matches!(refused, Err(AdminError::ReplayQueued { .. })),
+            "{refused:?}"
+        );
         assert_eq!(sandbox.attempts("m-2").await, 1);
         assert_eq!(waiting(&sandbox).await, ["billing|m-2|orders|pending"]);
     }

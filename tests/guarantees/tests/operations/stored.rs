@@ -177,7 +177,11 @@ on_each_database_tiered!(
         for answer in [ReplayOutcome::Queued, ReplayOutcome::AlreadyQueued] {
             assert_eq!(admin.dead_letters().replay(a).await.unwrap(), answer);
         }
-        admin.dead_letters().discard(a).await.unwrap();
+        let refused = admin.dead_letters().discard(a).await;
+        assert!(
+            matches!(refused, Err(AdminError::ReplayQueued { .. })),
+            "{refused:?}"
+        );
         assert_eq!(ledger(&sandbox).await, "b");
 
         let c = the_blocked(&admin).await.dead_letter.unwrap().id;

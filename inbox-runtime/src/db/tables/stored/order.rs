@@ -211,9 +211,16 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     /// Returns up to 1,000 ended heads whose keys have not been advanced, each with its consumer.
     pub(crate) async fn finished_heads(&mut self) -> sqlx::Result<Vec<(String, FinishedHead)>> {
+        self.finished_heads_among("TRUE").await
+    }
+
+    pub(in crate::db) async fn finished_heads_among(
+        &mut self,
+        rows: &str,
+    ) -> sqlx::Result<Vec<(String, FinishedHead)>> {
         let select = Query::<Db>::new(format!(
             "SELECT consumer_name, id, ordering_key FROM {} WHERE {IS_OVER} AND claimed_at IS NOT NULL \
-             ORDER BY claimed_at LIMIT {REAPER_BATCH_SIZE}",
+             AND {rows} ORDER BY claimed_at LIMIT {REAPER_BATCH_SIZE}",
             self.table
         ));
         let mut heads = Vec::new();
