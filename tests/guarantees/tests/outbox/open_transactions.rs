@@ -62,6 +62,11 @@ async fn update<Db: TestDatabase>(sandbox: &Sandbox<Db>, table: &str, change: &s
 
 /// Lets the finished rows of a wave expire, and purges them. That leaves the tables nearly empty again.
 async fn purge<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) {
+    // A late ack can still lock a finished row, which the purge then skips, or advance its key again, which sets `done_at`.
+    eventually("the purge has left nothing", || try_purge(sandbox, ids)).await;
+}
+
+async fn try_purge<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) -> bool {
     let long_ago = Db::in_seconds(-100 * 24 * 3600);
     let done = "status = 'done' AND message_id <> 'slow'";
     let unadvanced = format!("inbox_messages WHERE {done} AND done_at IS NULL");
@@ -89,8 +94,12 @@ async fn purge<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) {
         "inbox_dead_letters WHERE erased_at IS NULL",
         "inbox_outbox",
     ] {
-        assert_eq!(sandbox.count(left).await, 0, "{left}");
+        if sandbox.count(left).await > 0 {
+            eprintln!("left: {left}");
+            return false;
+        }
     }
+    true
 }
 
 on_each_server!(
