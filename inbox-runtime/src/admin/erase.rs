@@ -19,7 +19,7 @@ const CAUSES_PER_FILTER: usize = 1000;
 const SUBJECT: &str = "a message to erase";
 
 const INTERRUPTED: &str =
-    "a message has arrived or changed during the erasure; let it finish, and repeat the command";
+    "a message has arrived or changed during the erasure; let it finish, and erase again";
 
 /// The filters that together select the rows to erase.
 pub(super) struct Selection {
@@ -72,7 +72,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     ///
     /// The filter needs `message_ids`, `tenant`, or both. Ids without a tenant select the messages of every tenant.
     /// It also needs [`all_consumers`](Filter::all_consumers), because no consumer may keep a copy of erased data,
-    /// and supports `as_of`.
+    /// and supports `as_of`. If a message has only just run, the call waits a few seconds for the next report of its
+    /// consumer's processes, because that may quote its error.
     ///
     /// # Errors
     ///

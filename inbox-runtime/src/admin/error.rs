@@ -157,8 +157,8 @@ pub enum AdminError {
     },
     /// The dead letter cannot be discarded, because that would not stop its replay.
     #[error(
-        "dead letter {id} was not deleted, because it was replayed and will run as waiting message {waiting}; to stop \
-         it, first run `inbox waiting dead-letter {waiting}`"
+        "dead letter {id} was not deleted, because its replay waits or runs as message {waiting}; unless it has \
+         started, you can stop it with `inbox waiting dead-letter {waiting}`"
     )]
     ReplayQueued {
         /// The id of the dead letter.

@@ -2,18 +2,26 @@
 
 use std::collections::BTreeSet;
 use std::slice;
+use std::time::Duration;
 
 use inbox_core::__internal::StoredId;
+use tokio::time::{Instant, sleep};
 
 use super::erase::Selection;
 use super::{Admin, AdminError, Filter, Role};
-use crate::db::{Erasable, InboxDatabase, Timestamped, unidentified_rows};
+use crate::db::{InboxDatabase, Search, Timestamped, unidentified_rows};
 use crate::observe::AlertKind;
 use crate::reports::documents::ProcessReport;
 use crate::wording::{quoted, shell_word};
 
 /// The number of rows that are listed from each table.
 const MAX_LISTED: usize = 20;
+
+/// How long an erasure waits for a report: somewhat longer than their default interval.
+const MAX_REPORT_WAIT: Duration = Duration::from_secs(8);
+
+/// How late a report may be before its process is no longer waited for.
+const REPORT_MARGIN: Duration = Duration::from_secs(3);
 
 /// The alerts that quote the error of a message, without saying of which.
 const QUOTING: [AlertKind; 9] = [
@@ -40,10 +48,16 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         left.extend(self.namesakes(typed, &selection.messages).await?);
         left.extend(self.of_ambiguous_cause(selection).await?);
         left.extend(self.unidentified(&selection.messages).await?);
-        let reports = self.reports::<ProcessReport>(u32::MAX).await?;
+        let (reports, silent) = self.reports_after(selection).await?;
         let quotes = reports.iter().flat_map(|it| quotes(&it.report, selection));
         left.extend(BTreeSet::from_iter(quotes));
-        left.extend(self.unreported(&reports, selection).await?);
+        left.extend(silent.iter().map(|process| {
+            format!(
+                "the process {} has not reported since the last attempt, whose error may quote the data; erase again \
+                 after its next report",
+                quoted(process)
+            )
+        }));
         match left.is_empty() {
             true => Ok(()),
             false => Err(AdminError::PartlyErased { erased, left }),
@@ -59,7 +73,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             }
         }
         let rows = if count == 1 { "row has" } else { "rows have" };
-        let text = format!("{count} {rows} arrived since the confirmation; repeat the command");
+        let text = format!("{count} {rows} arrived since the confirmation; erase again");
         Ok((count > 0).then_some(text))
     }
 
@@ -95,31 +109,51 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         Ok(left)
     }
 
-    /// Describes the errors that a running process holds in memory, and will write with its next report.
-    async fn unreported(
+    /// Returns the reports once they are newer than the selected messages' attempts, and the processes whose are not.
+    ///
+    /// A process holds its last error in memory until its next report, even if a retry has succeeded.
+    async fn reports_after(
         &self,
-        reports: &[Timestamped<ProcessReport>],
         selection: &Selection,
-    ) -> Result<BTreeSet<String>, AdminError> {
-        let (now, mut left) = (self.now().await?, BTreeSet::new());
-        for filter in selection.all() {
-            let reading = self.read(|conn, statements| {
-                Box::pin(Erasable::last_failures::<Db>(conn, *statements, filter))
-            });
-            for (name, failed_at) in reading.await? {
-                let mut silent = reports
-                    .iter()
-                    .filter(|it| it.is_running(now) && it.written_at < failed_at);
-                if silent.any(|it| name.is_empty() || it.report.consumers.contains_key(&name)) {
-                    left.insert(format!(
-                        "the last error of {} may quote the data, and is not reported yet; repeat the command after \
-                         the next report",
-                        consumer(&name)
-                    ));
-                }
+    ) -> Result<(Vec<Timestamped<ProcessReport>>, Vec<String>), AdminError> {
+        let (began, mut recent) = (self.now().await?, Vec::new());
+        let mut reports = self.reports::<ProcessReport>(u32::MAX).await?;
+        let running = reports.iter().filter(|it| it.is_running(began));
+        if let Some(oldest) = running.map(|it| it.written_at).min() {
+            for filter in selection.all() {
+                let filter = &filter.clone().since(oldest).limit(u32::MAX);
+                let search = self.read(|conn, statements| {
+                    Box::pin(Search::<Db>::new(conn, *statements, filter).all())
+                });
+                recent.extend(search.await?);
             }
         }
-        Ok(left)
+        let is_behind = |row: &&Timestamped<ProcessReport>| {
+            let has = |name: &String| row.report.consumers.contains_key(name);
+            let mut own = recent
+                .iter()
+                .filter(|it| it.consumer.as_ref().is_none_or(has));
+            row.is_running(began) && own.any(|it| row.written_at < it.time.min(began))
+        };
+        let waiting = Instant::now();
+        loop {
+            let waited = waiting.elapsed();
+            let is_expected = |row: &Timestamped<ProcessReport>| {
+                row.age(began) + waited
+                    < row
+                        .report
+                        .next_in
+                        .unwrap_or_default()
+                        .saturating_add(REPORT_MARGIN)
+            };
+            if waited > MAX_REPORT_WAIT || !reports.iter().filter(is_behind).any(is_expected) {
+                let silent = reports.iter().filter(is_behind);
+                let silent = Vec::from_iter(silent.map(|it| it.report.process.clone()));
+                return Ok((reports, silent));
+            }
+            sleep(Duration::from_millis(200)).await;
+            reports = self.reports(u32::MAX).await?;
+        }
     }
 
     async fn unidentified(&self, filter: &Filter) -> Result<Vec<String>, AdminError> {
@@ -144,8 +178,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         });
         let letters = letters.map(|(ids, first)| {
             format!(
-                "dead letters whose id or tenant is unknown may hold the data ({ids}); check each one, and delete those \
-                 that do, as with `inbox dead-letters discard {first} --forget`"
+                "dead letters whose id or tenant is unknown may hold the data ({ids}), and a discarded one keeps its \
+                 error; delete each one when you no longer need it, as with `inbox dead-letters discard {first} --forget`"
             )
         });
         Ok(Vec::from_iter(waiting.into_iter().chain(letters)))
@@ -158,13 +192,6 @@ fn command(id: &str, tenant: Option<&str>) -> String {
     format!("inbox erase {id} --all-consumers{option}")
 }
 
-fn consumer(name: &str) -> String {
-    match name {
-        "" => "a message without a handler".to_owned(),
-        name => format!("`{name}`"),
-    }
-}
-
 /// Describes the errors in a report that may quote a selected message. A running process would write them again.
 fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
     let may_be_selected = |id: &Option<String>, tenant: &Option<String>| {
@@ -173,7 +200,9 @@ fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
                 .all()
                 .any(|it| it.includes_message(id, tenant.as_deref()))
         };
-        id.as_deref().is_none_or(includes)
+        let tenants = selection.messages.selected_tenant().zip(tenant.as_deref());
+        id.as_deref()
+            .map_or(tenants.is_none_or(|(one, other)| one == other), includes)
     };
     let mut texts = Vec::new();
     for (name, own) in &report.consumers {
@@ -181,9 +210,19 @@ fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
         if last.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
             || overdue.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
         {
-            let subject = consumer(name);
+            let (subject, command) = match &**name {
+                "" => (
+                    "a message without a handler".to_owned(),
+                    "status".to_owned(),
+                ),
+                name => (
+                    format!("`{name}`"),
+                    format!("consumers show {}", shell_word(name)),
+                ),
+            };
             texts.push(format!(
-                "the last error of {subject} may quote the data; it leaves `inbox_reports` within two hours"
+                "the last error of {subject} may quote the data, and leaves `inbox_reports` within two hours; to check \
+                 it, run `inbox {command}`"
             ));
         }
     }

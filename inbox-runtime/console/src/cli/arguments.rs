@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use clap::builder::{StringValueParser, TypedValueParser as _};
 use clap::{Args, Parser, Subcommand};
 use inbox_runtime::admin::{DeadLetterReason, Filter, WaitingState};
 use inbox_runtime::config::parse_duration;
@@ -36,7 +37,8 @@ pub(super) struct Options {
         global = true,
         env = "DATABASE_URL",
         hide_env_values = true,
-        value_name = "URL"
+        value_name = "URL",
+        value_parser = StringValueParser::new().map(|url| url.trim().to_owned())
     )]
     pub(super) database_url: Option<String>,
     /// Print the result as one JSON object

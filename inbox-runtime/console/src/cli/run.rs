@@ -22,7 +22,7 @@ use super::arguments::{
 };
 use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
-use super::url::check_parameters;
+use super::url::{check_parameters, invalid};
 use super::watch::watch;
 use crate::action::Action;
 use crate::dashboard::{Access, Dashboard, random_token};
@@ -93,7 +93,7 @@ async fn connect<Db: InboxDatabase>(options: &Options) -> Result<Pool<Db>, BoxEr
     let url = options.database_url.as_deref().unwrap_or_default();
     let cannot_connect = |error: sqlx::Error| format!("cannot connect to the database: {error}");
     let mut target: <Db::Connection as Connection>::Options =
-        url.parse().map_err(cannot_connect)?;
+        url.parse().map_err(|error| invalid(&error))?;
     check_parameters(url)?;
     // PgBouncer rejects this startup parameter by default, and the CLI reads no floats.
     if let Some(postgres) = <dyn Any>::downcast_mut::<PgConnectOptions>(&mut target) {

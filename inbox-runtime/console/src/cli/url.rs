@@ -1,10 +1,17 @@
-//! Checks the parameters of the database URL.
+//! Checks the database URL.
 
 /// The parameters that sqlx reads. It ignores others, except on SQLite, where it rejects them.
 const POSTGRES: &str = "application_name dbname host hostaddr options password port ssl-ca ssl-cert ssl-key ssl-mode \
     ssl-root-cert sslcert sslkey sslmode sslrootcert statement-cache-capacity user";
 const MYSQL: &str = "charset collation socket ssl-ca ssl-cert ssl-key ssl-mode sslca sslcert sslkey sslmode \
     statement-cache-capacity time-zone timezone tls-sni-servername";
+
+/// Describes why a URL cannot be parsed, without quoting it. After a `/`, `?` or `#`, a password looks like a port.
+pub(super) fn invalid(error: &sqlx::Error) -> String {
+    format!(
+        "the database URL is invalid ({error}); if its password has special characters, percent-encode them"
+    )
+}
 
 /// Rejects a parameter that would be ignored. With `?currentSchema=shop`, a command would act on another installation.
 pub(super) fn check_parameters(url: &str) -> Result<(), String> {
@@ -24,9 +31,9 @@ pub(super) fn check_parameters(url: &str) -> Result<(), String> {
     let remedy = match &*name.to_lowercase() {
         "schema" | "currentschema" | "search_path" => "pass the schema with --schema instead",
         // The name may be a part of a password that was not encoded, so it must not be quoted.
-        _ if query.contains('@') => {
+        _ if query.contains('@') || query.contains("password=") => {
             return Err(
-                "the database URL has a parameter that is not supported; remove it, or write a `?` in the password as `%3F`"
+                "the database URL has a parameter that is not supported; remove it, or percent-encode the password"
                     .to_owned(),
             );
         }

@@ -1,12 +1,13 @@
 //! The HTML components of the views. maud escapes every value.
 
+use inbox_runtime::Envelope;
 use inbox_runtime::monitor::Alert;
 use maud::{Markup, html};
 
 use super::request::{PageRequest, Params};
-use crate::format::{sentence, timestamp};
+use crate::format::{lines, payload, sentence, timestamp};
 use crate::table::{Cell, Table};
-use crate::tables::consumer_name;
+use crate::tables::{consumer_name, headers};
 
 pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
     html! {
@@ -38,6 +39,19 @@ pub(super) fn alert_line(alert: &Alert, text: &str) -> Markup {
     match alert.detail.cause.as_deref().map(sentence) {
         Some(cause) if cause == text => html! { (text) },
         _ => with_code(text),
+    }
+}
+
+/// Renders the last error, the payload and the headers of an unfinished message.
+pub(super) fn message_content(failure: Option<&str>, envelope: &Envelope) -> Markup {
+    html! {
+        @if let Some(failure) = failure {
+            h2 { "Last failure" }
+            pre.failure { (lines(failure)) }
+        }
+        h2 { "Payload" }
+        pre tabindex="0" { (payload(envelope)) }
+        (section_if_any(&headers(envelope)))
     }
 }
 

@@ -5,10 +5,10 @@ use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::Admin;
 use maud::{Markup, html};
 
-use super::components::{button, record, section_if_any, selectable};
+use super::components::{button, message_content, record, selectable};
 use super::lists::{Form, page_of, pages};
 use super::request::{PageError, PageRequest, Params, View};
-use crate::format::{self, lines};
+use crate::format;
 use crate::queries::{OUTBOX_STATES, Unsent, unsent, unsent_message};
 use crate::table::Cell;
 use crate::tables;
@@ -100,13 +100,7 @@ pub(super) async fn outbox_message<Db: InboxDatabase>(
     let content = html! {
         div.heading { h1 { (title) } (send_button(request, &message)) (button(request, "Discard…", "outbox-discard", Some(id))) }
         (record(&tables::outbox_message(&message, &envelope)))
-        @if let Some(failure) = &message.entry.failure {
-            h2 { "Last failure" }
-            pre.failure { (lines(failure)) }
-        }
-        h2 { "Payload" }
-        pre tabindex="0" { (format::payload(&envelope)) }
-        (section_if_any(&tables::headers(&envelope)))
+        (message_content(message.entry.failure.as_deref(), &envelope))
     };
     Ok((title, content))
 }

@@ -7,7 +7,9 @@ use maud::{Markup, html};
 
 use super::alerts::resolved_here;
 use super::audit::{audit_log, results};
-use super::components::{button, record, section_if_any, selectable, table, with_code};
+use super::components::{
+    button, message_content, record, section_if_any, selectable, table, with_code,
+};
 use super::consumer::{consumer, consumers};
 use super::find::find;
 use super::frame::{Refresh, frame};
@@ -269,13 +271,7 @@ async fn waiting_message<Db: InboxDatabase>(
         }
         (record(&tables::waiting_message(&message)))
         p.note { (with_code(tables::why_waiting(entry))) }
-        @if let Some(failure) = &entry.failure {
-            h2 { "Last failure" }
-            pre.failure { (lines(failure)) }
-        }
-        h2 { "Payload" }
-        pre tabindex="0" { (format::payload(&message.envelope)) }
-        (section_if_any(&tables::headers(&message.envelope)))
+        (message_content(entry.failure.as_deref(), &message.envelope))
     };
     Ok((title, content))
 }

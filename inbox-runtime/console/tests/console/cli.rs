@@ -466,9 +466,19 @@ async fn a_mistake_is_named_without_the_password() {
             "only Citus",
         ),
         (
-            "postgres://ada:secret@127.0.0.1:1/db",
+            " postgres://ada:secret@127.0.0.1:1/db",
             "status",
             "cannot connect to the database",
+        ),
+        (
+            "postgres://ada:secret#1@127.0.0.1:1/db",
+            "status",
+            "percent-encode",
+        ),
+        (
+            "postgres://127.0.0.1:1/db?password=top&secret",
+            "status",
+            "percent-encode",
         ),
         ("postgres://ada:secret@db", "dead-letters replay", "<ID>"),
         (

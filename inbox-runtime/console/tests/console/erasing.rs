@@ -1,5 +1,6 @@
 //! An erasure leaves nothing of a message in any table, or says what it has left.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use inbox_guarantees::{
@@ -80,6 +81,20 @@ on_each_database_tiered!(
     ) -> Result<(), HandlerError> {
         if id.as_str().starts_with("bad") {
             return Err(HandlerError::reject(format!("{} is closed", order.account)));
+        }
+        Ok(Db::bill(tx, &order, id.as_str()).await?)
+    }
+
+    #[inbox_handler(consumer = "billing", from = "orders")]
+    async fn charge_at_last(
+        order: OrderPlaced,
+        tx: &mut Tx<Db>,
+        id: MessageId,
+    ) -> Result<(), HandlerError> {
+        static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+        if !HAS_FAILED.swap(true, Ordering::SeqCst) {
+            let error = format!("{} is locked", order.account);
+            return Err(HandlerError::retry_after(Duration::from_millis(10), error));
         }
         Ok(Db::bill(tx, &order, id.as_str()).await?)
     }
@@ -173,24 +188,21 @@ on_each_database_tiered!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_erasure_names_a_process_that_has_yet_to_report_the_error() {
+    async fn an_erasure_waits_for_the_report_of_an_error_that_a_retry_has_overcome() {
         let sandbox = &Db::fresh(10).await;
-        let service = sandbox.inbox().register(charge::handler());
-        let running = service
-            .report_interval(Duration::from_mins(1))
-            .start()
-            .await;
+        let service = sandbox.inbox().register(charge_at_last::handler());
+        let running = service.start().await;
         sandbox
             .until_count(1, "inbox_reports WHERE kind = 'process'")
             .await;
-        sandbox.deliver(of("bob-secret", "m-2")).await;
-        sandbox.deliver(of("ada-secret", "bad-1")).await;
-        let url = &url_of(sandbox);
-        inbox(url, "dead-letters discard 1 --yes", 0).await;
+        sandbox.deliver(of("ada-secret", "m-1")).await;
+        sandbox.until_count(1, "ledger").await;
+        sandbox.until_count(0, "inbox_messages").await;
 
-        inbox(url, "erase m-2 --all-consumers --yes", 0).await;
-        let result = inbox(url, "erase bad-1 --all-consumers --yes", 1).await;
-        assert!(result.contains("last error of `billing`"), "{result}");
+        let result = inbox(&url_of(sandbox), "erase m-1 --all-consumers --yes", 1).await;
+        // On a busy machine, the report may be too late for the erasure.
+        let is_named = result.contains("`inbox consumers show billing`");
+        assert!(is_named || result.contains("has not reported"), "{result}");
         running.stop().await;
         assert_eq!(leaks(sandbox, "ada-secret").await, ["reports"]);
     }

@@ -86,7 +86,7 @@ on_each_database_tiered!(
 
         inbox(url, &format!("dead-letters replay {plain}"), 0).await;
         let discard = format!("dead-letters discard {plain} --yes");
-        assert_says(url, &discard, 2, "will run as waiting message").await;
+        assert_says(url, &discard, 2, "its replay waits or runs").await;
         assert_eq!(
             sandbox
                 .count("inbox_dead_letters WHERE status = 'replayed'")
@@ -112,7 +112,7 @@ on_each_database_tiered!(
         let replayed = replayed.state(DeadLetterState::Replayed);
         let is_refused = async |row: &str| {
             sandbox.until_count(1, row).await;
-            let text = format!("waiting message {}", incident.id(row).await);
+            let text = format!("`inbox waiting dead-letter {}`", incident.id(row).await);
             assert_says(url, &format!("dead-letters discard {id} --yes"), 2, &text).await;
             let report = admin.dead_letters().forget_all(&replayed, drop).await;
             assert_eq!(report.unwrap().errors.len(), 1);
@@ -140,6 +140,41 @@ on_each_database_tiered!(
             .await;
         inbox(url, &format!("dead-letters discard {id} --yes"), 0).await;
         incident.running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_discard_finds_the_replay_of_every_recipient() {
+        let incident = Incident::<Db>::new().await;
+        let (sandbox, url) = (&incident.sandbox, &url_of(&incident.sandbox));
+        let id = incident
+            .id("inbox_dead_letters WHERE message_id = 'bad-1'")
+            .await;
+        incident.running.stop().await;
+        // This is what a transform leaves that has rejected a message for two consumers.
+        let unrouted = format!(
+            "UPDATE inbox_dead_letters SET message_id = NULL, consumer_name = NULL, recipients = 'billing invoices' \
+             WHERE id = {id}"
+        );
+        sandbox.run(&unrouted).await;
+        inbox(url, &format!("dead-letters replay {id}"), 0).await;
+        let (discard, queued) = (
+            format!("dead-letters discard {id} --yes"),
+            "inbox_messages WHERE message_id IS NULL",
+        );
+        for left in [2, 1] {
+            assert_eq!(sandbox.count(queued).await, left);
+            let refusal = inbox(url, &discard, 2).await;
+            let remedy = refusal
+                .rsplit("`inbox ")
+                .next()
+                .unwrap()
+                .split('`')
+                .next()
+                .unwrap();
+            inbox(url, &format!("{remedy} --yes"), 0).await;
+        }
+        inbox(url, &discard, 0).await;
+        assert_eq!(sandbox.count(queued).await, 0);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -395,12 +395,15 @@ impl<'c, Db: Dialect> Search<'c, Db> {
         .map(|(name, value)| format!("{value} AS {name}"))
         .join(", ");
         let (from, condition, limit) = (select.from, select.condition, self.filter.page_size());
+        let period = self.filter.period::<Db>(select.time);
         let query = self.filter.query::<Db>(select.tenant, |matches| {
             let rows = match select.follows_causes {
                 true => with_local_messages::<Db>(from, self.filter, matches),
                 false => format!("{from} WHERE TRUE{matches}"),
             };
-            format!("SELECT message_id, {columns} FROM {rows} AND {condition} LIMIT {limit}")
+            format!(
+                "SELECT message_id, {columns} FROM {rows} AND {condition}{period} LIMIT {limit}"
+            )
         });
         for row in query.all(self.conn).await? {
             self.records.push(record(&row)?);

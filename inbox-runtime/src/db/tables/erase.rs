@@ -5,7 +5,6 @@
 //! A replay or rerun checks for the mark under the row's lock, or it could queue a message that was just emptied.
 
 use std::collections::BTreeSet;
-use std::time::SystemTime;
 
 use super::filter::Filter;
 use crate::db::driver::dialect::{Dialect, has_id, list, only_if};
@@ -74,7 +73,7 @@ impl Erasable {
         statements: &Db::Statements,
         filter: &Filter,
     ) -> sqlx::Result<u64> {
-        let select = self.select_content::<Db>(statements, filter, "count(*)", 1);
+        let select = self.select::<Db>(statements, filter, "count(*)", 1);
         select.one(conn).await?.integer(0)
     }
 
@@ -91,7 +90,7 @@ impl Erasable {
         } else {
             ("0", "consumer_name")
         };
-        let select = self.select_content::<Db>(
+        let select = self.select::<Db>(
             statements,
             filter,
             &format!("{number} AS id, message_id, {consumer} AS consumer"),
@@ -103,23 +102,6 @@ impl Erasable {
             .iter()
             .map(ErasableRow::read)
             .collect()
-    }
-
-    /// Returns when the matching messages last failed for each consumer, even if they are erased.
-    pub(crate) async fn last_failures<Db: Dialect>(
-        conn: &mut Db::Connection,
-        statements: &Db::Statements,
-        filter: &Filter,
-    ) -> sqlx::Result<Vec<(String, SystemTime)>> {
-        let time = Db::epoch_microseconds("max(last_failed_at)");
-        let (columns, mut failures) = (format!("consumer_name, {time}"), Vec::new());
-        for table in [Self::DeadLetters, Self::Attempts] {
-            let select = table.select::<Db>(statements, filter, &columns, "GROUP BY consumer_name");
-            for row in select.all(conn).await? {
-                failures.push((row.optional_text(0)?.unwrap_or_default(), row.time(1)?));
-            }
-        }
-        Ok(failures)
     }
 
     /// Erases those of `rows` that are finished, and returns their number.
@@ -183,7 +165,7 @@ impl Erasable {
     }
 
     /// Selects the rows that have content, and had it at the filter's `as_of`.
-    fn select_content<'f, Db: Dialect>(
+    fn select<'f, Db: Dialect>(
         self,
         statements: &Db::Statements,
         filter: &'f Filter,
@@ -200,21 +182,8 @@ impl Erasable {
         let existed = (filter.as_of.map(microseconds))
             .map(|time| format!("AND COALESCE({written_at}, 0) <= {time}"))
             .unwrap_or_default();
-        let (_, has_content) = self.table_and_content(Db::table_names(statements));
-        let rest = format!("AND {has_content} {existed} LIMIT {limit}");
-        self.select(statements, filter, columns, &rest)
-    }
-
-    /// `rest` continues the WHERE clause.
-    fn select<'f, Db: Dialect>(
-        self,
-        statements: &Db::Statements,
-        filter: &'f Filter,
-        columns: &str,
-        rest: &str,
-    ) -> Query<'f, Db> {
         let tables = Db::table_names(statements);
-        let (table, _) = self.table_and_content(tables);
+        let (table, has_content) = self.table_and_content(tables);
         let of_outbox = outbox_tenants::<Db>();
         let tenant = match self {
             Self::DeadLetters => "tenant",
@@ -231,7 +200,7 @@ impl Erasable {
                 }
                 Self::Outbox => by_cause_or_own_id(tables, filter, matches),
             };
-            format!("SELECT {columns} FROM {rows} {rest}")
+            format!("SELECT {columns} FROM {rows} AND {has_content} {existed} LIMIT {limit}")
         })
     }
 }

@@ -279,7 +279,7 @@ async fn a_hanging_next_claim_does_not_fail_the_committed_message_on_mysql() {
     assert_eq!(proxy.struck(), 1);
     assert_eq!(sandbox.dead_letters().await, [""; 0]);
     let counts = monitor.total();
-    assert_eq!(counts.failures, 0, "{counts:?}");
+    assert_eq!((counts.processed, counts.failures), (2, 0), "{counts:?}");
     for id in ["m-1", "m-2"] {
         sandbox.assert_stored_once(id).await;
     }

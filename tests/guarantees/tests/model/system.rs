@@ -133,6 +133,7 @@ impl<Db: TestDatabase> System<Db> {
                 | AdminError::DeadLetterNotFound { .. }
                 | AdminError::Erased { .. }
                 | AdminError::NotWaiting { .. }
+                | AdminError::ReplayQueued { .. }
                 | AdminError::Unfinished { .. },
             ) => true,
             Err(error) => panic!("{error:?}"),
