@@ -29,7 +29,10 @@ the pool pings the connection on the way out and on the way back. Only in the `k
 loop's workers keep its connection, as the inbox's workers do.
 
 In `ordered-failing`, the first message of each failing key is parked before the first turn, and fails at every retry.
-A turn includes parking the later messages of those keys, but only the other keys' messages count toward its figures.";
+A turn includes parking the later messages of those keys, but only the other keys' messages count toward its figures.
+
+In the `duplicates` rows, both sides get messages that they have just processed. The loop only tries its claim. The inbox
+also reads the existing claim, to compare its type and payload hash.";
 
 pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
     let mut rows = on_postgres(database, options);
@@ -139,6 +142,21 @@ fn on_postgres<'a>(database: &'a Database, options: &'a Options) -> Vec<Row<'a>>
             "Stored webhook, 4 HTTP clients",
             Variant::of(stored::handler).entry(Entry::Http),
         ),
+        row(
+            "local",
+            "Publishes a local message, whose stored handler applies the effect",
+            postgres::local(),
+        ),
+        row(
+            "duplicates",
+            "Inline, only duplicates",
+            Variant::of(charge::handler).rewound(),
+        ),
+        row(
+            "stored-duplicates",
+            "Stored, only duplicates",
+            Variant::of(stored::handler).rewound(),
+        ),
     ]
 }
 
@@ -199,6 +217,16 @@ fn on_mariadb(options: &Options) -> Vec<Row<'_>> {
             "Stored",
             Variant::of(mariadb::stored::handler),
         ),
+        row(
+            "mariadb-duplicates",
+            "Inline, only duplicates",
+            Variant::of(mariadb::charge::handler).rewound(),
+        ),
+        row(
+            "mariadb-shared-duplicates",
+            "16 per transaction, only duplicates",
+            Variant::of(|| mariadb::charge::handler().messages_per_transaction(16)).rewound(),
+        ),
     ]
 }
 
@@ -226,6 +254,11 @@ fn on_sqlite(options: &Options) -> Vec<Row<'_>> {
             "sqlite-stored",
             "Stored",
             Variant::of(sqlite::stored::handler),
+        ),
+        row(
+            "sqlite-duplicates",
+            "Inline, only duplicates",
+            Variant::of(sqlite::charge::handler).rewound(),
         ),
     ]
 }

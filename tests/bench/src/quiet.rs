@@ -3,18 +3,16 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use inbox_runtime::{HandlerError, MessageId, SourceConfig, Tx, inbox_handler};
 use sqlx::Postgres;
 
 use crate::database::{Database, Path};
 use crate::document::{Part, Row};
-use crate::handlers::postgres::publishing;
+use crate::handlers::postgres::{self, publishing};
 use crate::handlers::server::Server;
 use crate::handlers::variant::{Sides, Variant};
 use crate::ledger::postgres::{charge, stored};
 use crate::options::Options;
 use crate::results::{FIRST_TURN, Side, Spread, median};
-use crate::workload::OrderPlaced;
 use crate::{Result, progress};
 
 const ABOUT: &str = "\
@@ -32,13 +30,6 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
     let row = |name, description, side, variant| {
         Row::new(name, description, measure(database, options, side, variant))
     };
-    let local = Variant::of(forward::handler)
-        .consumers(2)
-        .configure(|inbox| {
-            inbox
-                .source("bench", SourceConfig::local())
-                .register(charge_forwarded::handler())
-        });
     Part {
         name: "quiet",
         title: "Latency in a quiet service",
@@ -73,7 +64,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
                 "quiet-local",
                 "Publishes a local message, whose stored handler applies the effect",
                 Side::Contender,
-                local,
+                postgres::local(),
             ),
         ],
     }
@@ -122,22 +113,4 @@ async fn latencies(
         millis.push(sides.latency(side).await?.as_secs_f64() * 1e3);
     }
     Ok(Spread::of(millis.into_iter()))
-}
-
-#[inbox_handler(consumer = "forwarder", from = "orders")]
-async fn forward(
-    order: OrderPlaced,
-    tx: &mut Tx<Postgres>,
-) -> std::result::Result<(), HandlerError> {
-    tx.publish("bench", &order).local().await?;
-    Ok(())
-}
-
-#[inbox_handler(consumer = "bench", from = "bench", mode = "stored")]
-async fn charge_forwarded(
-    order: OrderPlaced,
-    tx: &mut Tx<Postgres>,
-    id: MessageId,
-) -> sqlx::Result<()> {
-    charge(order, tx, id).await
 }

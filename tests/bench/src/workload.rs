@@ -94,6 +94,14 @@ impl Work {
         }))
     }
 
+    /// Returns the same messages, none of which is taken.
+    pub(crate) fn rewound(&self) -> Arc<Self> {
+        Arc::new(Self {
+            messages: self.messages.clone(),
+            taken: AtomicUsize::new(0),
+        })
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.messages.len()
     }

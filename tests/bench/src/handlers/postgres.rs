@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use inbox_runtime::{Batch, HandlerError, MessageId, Tx, inbox_handler};
+use inbox_runtime::{Batch, HandlerError, MessageId, SourceConfig, Tx, inbox_handler};
 use sqlx::Postgres;
 
+use super::variant::Variant;
 use crate::ledger::postgres::charge;
 use crate::workload::{OrderPlaced, is_failing};
 
@@ -102,4 +103,30 @@ pub(super) async fn batch(orders: Batch<OrderPlaced>, tx: &mut Tx<Postgres>) -> 
     .execute(&mut *tx)
     .await?;
     Ok(())
+}
+
+/// Passes each message on as a local one, whose stored handler applies the effect.
+pub(crate) fn local() -> Variant<Postgres> {
+    Variant::of(forward::handler)
+        .consumers(2)
+        .configure(|inbox| {
+            inbox
+                .source("bench", SourceConfig::local())
+                .register(charge_forwarded::handler())
+        })
+}
+
+#[inbox_handler(consumer = "forwarder", from = "orders")]
+async fn forward(order: OrderPlaced, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
+    tx.publish("bench", &order).local().await?;
+    Ok(())
+}
+
+#[inbox_handler(consumer = "bench", from = "bench", mode = "stored")]
+async fn charge_forwarded(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+) -> sqlx::Result<()> {
+    charge(order, tx, id).await
 }

@@ -51,6 +51,7 @@ pub(crate) struct Variant<Db: Ledger> {
     is_partitioned: bool,
     has_relay: bool,
     has_failing_keys: bool,
+    is_rewound: bool,
 }
 
 impl<Db: Ledger> Variant<Db> {
@@ -66,6 +67,7 @@ impl<Db: Ledger> Variant<Db> {
             is_partitioned: false,
             has_relay: false,
             has_failing_keys: false,
+            is_rewound: false,
         }
     }
 
@@ -107,6 +109,12 @@ impl<Db: Ledger> Variant<Db> {
     /// Declares that the handler fails for every account that [`is_failing`]. Those messages do not count.
     pub(crate) fn with_failing_keys(mut self) -> Self {
         self.has_failing_keys = true;
+        self
+    }
+
+    /// Gives each side its messages twice, and measures only the second time.
+    pub(crate) fn rewound(mut self) -> Self {
+        self.is_rewound = true;
         self
     }
 
@@ -238,6 +246,13 @@ impl<Db: Ledger> Sides<'_, Db> {
     pub(crate) async fn turn(&mut self, side: Side, messages: usize) -> Result<Taken> {
         let messages = messages.min(MAX_TURN_BYTES / self.variant.note_bytes);
         let work = self.work_for(side, messages)?;
+        if self.variant.is_rewound {
+            self.work_off(side, work.rewound(), messages).await?;
+        }
+        self.work_off(side, work, messages).await
+    }
+
+    async fn work_off(&self, side: Side, work: Arc<Work>, messages: usize) -> Result<Taken> {
         if side == Side::ByHand {
             let checkout = self.variant.checkout;
             return ledger::run_loop(self.loop_pool, checkout, work, self.server).await;
