@@ -44,9 +44,9 @@ SELECT
 
 -- name: existing
 -- Confirms a duplicate. A locking read waits for the transaction that holds the claim, and sees past an old snapshot.
-SELECT payload_hash,
-    TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6)), message_type
-FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;
+-- {position} tells the rows of several such statements apart.
+SELECT payload_hash, message_type, TIMESTAMPDIFF(MICROSECOND, received_at, UTC_TIMESTAMP(6)), {position}
+FROM {processed} WHERE message_id = {id} AND consumer_name = {consumer} LOCK IN SHARE MODE;
 
 -- name: committed_nonce
 -- Reads which transaction committed a claim, to resolve an in-doubt commit.

@@ -150,7 +150,7 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Returns the upsert clause that applies `changes` to the row with the same `key`, if that row meets `condition`.
     ///
     /// A change is a column and its value, where `excluded.COLUMN` is the value from the INSERT. MySQL applies changes
-    /// in order, so a column that `condition` reads must come last.
+    /// in order, and checks `condition` for each, so a change that can make it false must come last.
     #[must_use]
     fn on_conflict(_table: &str, key: &str, changes: &[(&str, &str)], condition: &str) -> String {
         let changes = list(changes, |(column, value)| format!("{column} = {value}"));

@@ -1,11 +1,12 @@
 //! Claims on MariaDB and MySQL. They use literals instead of parameters, so that they share a round trip with XA START,
-//! and with the commit before it.
+//! and with the end of the transaction before it.
 
-use std::slice;
+use std::{iter, slice};
 
 use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::{Statements, binary, seconds};
+use super::duplicates;
 use super::early_reads::{self, EarlyReads};
 use super::errors::{ER_DUP_ENTRY, number};
 use super::session::{Next, State, Xid};
@@ -16,14 +17,14 @@ use crate::db::driver::dialect::{list, time_literal};
 use crate::db::driver::query::{QueryResults, Row, all_rows, check_depth, out_of_sync, run};
 use crate::db::tables::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
-    read_history, read_watermark,
+    NextClaimed, read_history, read_watermark,
 };
 
 /// How many seconds reading a claim waits for the transaction that holds it.
 const FIND_WAIT: u64 = 5;
 
 /// Keeps a query well below the smallest usual `max_allowed_packet`.
-const LOOKUPS_PER_QUERY: usize = 256;
+pub(super) const LOOKUPS_PER_QUERY: usize = 256;
 
 impl Claiming for MySql {
     async fn claim(
@@ -64,20 +65,15 @@ impl Claiming for MySql {
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
-        let (conn, statements) = backend.parts();
-        let mut existing = Vec::with_capacity(keys.len());
-        for key in keys {
-            let select = key.query::<Self>(statements.sql.existing.text());
-            existing.push(match select.optional(conn).await? {
-                None => None,
-                Some(row) => Some(ExistingClaim {
-                    payload_hash: row.optional_bytes(0)?,
-                    message_type: row.optional_text(2)?,
-                    age: row.optional_age(1)?.unwrap_or_default(),
-                }),
-            });
-        }
-        Ok(existing)
+        duplicates::existing(backend, keys).await
+    }
+
+    async fn skip(
+        backend: &mut Backend<Self>,
+        keys: &[ClaimKey<'_>],
+        next: Option<&Claims<'_>>,
+    ) -> sqlx::Result<(Vec<Option<ExistingClaim>>, NextClaimed)> {
+        duplicates::skip(backend, keys, next).await
     }
 
     async fn committed_nonce(
@@ -124,7 +120,7 @@ impl<'a> SentClaims<'a> {
         }
     }
 
-    /// Returns the claims with their SQL, if they can share the round trip of a commit.
+    /// Returns the claims with their SQL, if they can share the round trip that ends a transaction.
     pub(super) fn ahead(backend: &Backend<MySql>, claims: &Claims<'a>) -> Option<(Self, Next)> {
         // A rerun may adopt a claim, and so skip `end_wait`.
         let has_rerun = claims.claims.iter().any(|claim| claim.rerun.is_some());
@@ -190,10 +186,7 @@ impl<'a> SentClaims<'a> {
         let mut are_won = vec![are_all_won; count];
         // A duplicate fails the whole statement, so find out which messages are new.
         if !are_all_won && count > 1 {
-            for (claim, is_won) in claims.claims.iter().zip(&mut are_won) {
-                let one = insert(statements, slice::from_ref(claim), mark);
-                *is_won = is_inserted(QueryResults::to(conn, one).await, 1)?;
-            }
+            are_won = insert_new(conn, statements, claims.claims, mark).await?;
             run::<MySql>(conn, end_wait).await?;
         }
         // The server runs nothing after a failed statement.
@@ -260,6 +253,32 @@ fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Str
         )
     });
     statements.sql.claim.fill(&[("rows", &rows)])
+}
+
+/// Inserts each claim with a statement of its own, and returns which were inserted.
+///
+/// The server skips the rest of a query after a duplicate. So a query starts with one claim, and doubles while all are new.
+async fn insert_new(
+    conn: &mut MySqlConnection,
+    statements: &Statements,
+    claims: &[Claim<'_>],
+    mark: ClaimMark,
+) -> sqlx::Result<Vec<bool>> {
+    let (mut are_won, mut size) = (Vec::with_capacity(claims.len()), 1);
+    while are_won.len() < claims.len() {
+        let next = claims.iter().skip(are_won.len()).take(size);
+        let inserts =
+            Vec::from_iter(next.map(|claim| insert(statements, slice::from_ref(claim), mark)));
+        let results = QueryResults::<MySql>::to(conn, inserts.join("; ")).await;
+        are_won.extend(iter::repeat_n(true, results.completed()));
+        if is_inserted(results, inserts.len())? {
+            size = LOOKUPS_PER_QUERY.min(2 * size);
+        } else {
+            are_won.push(false);
+            size = 1;
+        }
+    }
+    Ok(are_won)
 }
 
 /// Returns the lookups that precede the transaction: for a dead letter of any of these messages, and for the heads of
@@ -332,7 +351,10 @@ fn select_lookups(statements: &Statements, claims: &Claims<'_>, are_won: &[bool]
     lookups
 }
 
-async fn look_up(conn: &mut MySqlConnection, lookups: &[String]) -> sqlx::Result<Vec<Row<MySql>>> {
+pub(super) async fn look_up(
+    conn: &mut MySqlConnection,
+    lookups: &[String],
+) -> sqlx::Result<Vec<Row<MySql>>> {
     let mut rows = Vec::with_capacity(lookups.len());
     for lookups in lookups.chunks(LOOKUPS_PER_QUERY) {
         rows.extend(all_rows::<MySql>(conn, lookups.join("; ")).await?);

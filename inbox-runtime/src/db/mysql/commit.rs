@@ -38,10 +38,10 @@ impl Committing for MySql {
             .unzip();
         let (completed, error) = match (backend.xa_commit(xid, check.as_deref(), next).await, group)
         {
-            (Ok(results), Some(group)) => {
+            (Ok(ended), Some(group)) => {
                 return (
                     CommitOutcome::Committed,
-                    Some(group.read(backend, results).await),
+                    Some(group.read(backend, ended.next).await),
                 );
             }
             (Ok(_), None) => return (CommitOutcome::Committed, None),

@@ -10,10 +10,13 @@
 //! SET ..; SELECT ..; XA START ..; INSERT ..; SET ..        -- claim.rs
 //! XA END ..; XA COMMIT .. ONE PHASE; SET ..; SELECT ..     -- commit.rs and session.rs
 //! ```
+//!
+//! Under a backlog, the next claim joins the second one. A duplicate (`duplicates.rs`) then costs one round trip too.
 
 mod claim;
 mod commit;
 mod dialect;
+mod duplicates;
 mod early_reads;
 mod inspect;
 mod interrupt;
@@ -28,10 +31,13 @@ use inbox_core::__internal::errors::mysql as errors;
 use inbox_core::schema::Tables;
 use sqlx::{MySql, MySqlConnection, MySqlPool};
 
-use crate::db::database::{InboxDatabase, Storage};
+use self::dialect::binary;
+use crate::db::database::{Backend, InboxDatabase, Storage};
+use crate::db::driver::begin::Begin;
 use crate::db::startup::hooks::counts_more;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
 use crate::db::startup::migrate::MigrationError;
+use crate::db::tables::steps::{StepState, StepWrite, lease_sql};
 
 impl InboxDatabase for MySql {}
 
@@ -80,6 +86,24 @@ impl Storage for MySql {
     /// This counts statements, but not the pool's ping.
     async fn touches_connection(pool: &MySqlPool) -> sqlx::Result<bool> {
         counts_more(pool, "SHOW SESSION STATUS LIKE 'Questions'").await
+    }
+
+    /// A result must be a parameter, because the text of a statement can end up in logs. So this takes only leases.
+    async fn commit_step(
+        backend: &mut Backend<Self>,
+        begin: &Begin,
+        write: &StepWrite<'_>,
+    ) -> sqlx::Result<Option<StepState>> {
+        if write.result.is_some() {
+            return Ok(None);
+        }
+        let StepWrite {
+            key, step, lease, ..
+        } = *write;
+        let values = [key.message_id.encoded(), key.consumer, step, &lease.token()].map(binary);
+        let sql = lease_sql::<Self>(&backend.statements.tables.steps, lease, values);
+        let rows = backend.transact(begin, &sql.join("; ")).await?;
+        StepState::read(&rows).map(Some)
     }
 
     fn is_known_rollback(error: &sqlx::Error) -> bool {

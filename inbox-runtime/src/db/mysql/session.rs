@@ -7,15 +7,15 @@ use futures_util::future::BoxFuture;
 use inbox_core::__internal::WorkerTx;
 use sqlx::{MySql, MySqlPool};
 
-use super::dialect::Statements;
+use super::dialect::{Statements, seconds};
 use super::early_reads::EarlyReads;
 use super::errors::number;
 use super::interrupt::Interrupt;
 use super::settings::{PoolSettings, table_wait};
 use crate::db::database::{Backend, Sessions};
-use crate::db::driver::begin::Begin;
+use crate::db::driver::begin::{Begin, MAX_LOCK_WAIT};
 use crate::db::driver::query::{
-    QueryResults, begin_counted, check_depth, one_row, out_of_sync, read_only, run, unwind_to,
+    QueryResults, Row, begin_counted, check_depth, one_row, out_of_sync, read_only, run, unwind_to,
 };
 
 #[derive(Debug)]
@@ -38,27 +38,53 @@ impl State {
     }
 }
 
-/// The statements that begin the next transaction in the round trip of a commit.
+/// The statements that begin the next transaction in the round trip that ends one.
 pub(super) struct Next {
     /// The assignments of [`PoolSettings::options`].
     pub(super) options: String,
     pub(super) sql: String,
 }
 
+/// The response to a round trip that has ended a transaction.
+pub(super) struct Ended {
+    /// The rows that the transaction returned in that round trip.
+    pub(super) rows: Vec<Row<MySql>>,
+    /// The results of [`Next`].
+    pub(super) next: QueryResults<MySql>,
+}
+
 /// The error that kept a transaction from ending, and the number of statements that succeeded before it.
 pub(super) type NotEnded = (usize, sqlx::Error);
 
 impl Backend<MySql> {
-    /// Commits the transaction `xid`, unless the statement `check` fails. The statement after that one fails if the
-    /// server has rolled the transaction back. Returns the results of `next`.
+    /// Runs `sql` in a transaction of its own, in one round trip, and returns its rows.
+    pub(super) async fn transact(
+        &mut self,
+        begin: &Begin,
+        sql: &str,
+    ) -> sqlx::Result<Vec<Row<MySql>>> {
+        check_depth(&self.tx)?;
+        // A commit is never killed, so the server must soon end a wait that shares its round trip.
+        let (xid, options) = (
+            Xid::new(),
+            self.state.settings.options(begin, seconds(MAX_LOCK_WAIT)),
+        );
+        self.state.record_start(xid);
+        let sql = format!("SET SESSION {options}; XA START {xid}; {sql}");
+        let committed = self.xa_commit(xid, Some(&sql), None).await;
+        committed.map(|it| it.rows).map_err(|(_, error)| error)
+    }
+
+    /// Commits the transaction `xid`, unless the statements `before` fail. The statement after those fails if the
+    /// server has rolled the transaction back.
     ///
     /// The session is not interrupted until the response arrives, because the commit may still be running.
     pub(super) async fn xa_commit(
         &mut self,
         xid: Xid,
-        check: Option<&str>,
+        before: Option<&str>,
         next: Option<Next>,
-    ) -> Result<QueryResults<MySql>, NotEnded> {
+    ) -> Result<Ended, NotEnded> {
         self.state.committing = Some(xid);
         // No timeout may interrupt a COMMIT. Only MariaDB has one that could.
         let no_limit = if self.statements.flavor.is_mariadb {
@@ -66,18 +92,15 @@ impl Backend<MySql> {
         } else {
             ""
         };
-        let (check, separator) = check.map_or(("", ""), |check| (check, "; "));
-        let commit = format!("{check}{separator}XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
+        let (before, separator) = before.map_or(("", ""), |before| (before, "; "));
+        let commit =
+            format!("{before}{separator}XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
         self.end(&commit, next).await
     }
 
-    /// Runs statements that end the open transaction, and return at most one row. Then it restores the settings, except
-    /// for those that `next` replaces.
-    async fn end(
-        &mut self,
-        end: &str,
-        next: Option<Next>,
-    ) -> Result<QueryResults<MySql>, NotEnded> {
+    /// Runs statements that end the open transaction. Then it restores the settings, except for those that `next`
+    /// replaces.
+    pub(super) async fn end(&mut self, end: &str, next: Option<Next>) -> Result<Ended, NotEnded> {
         // If a handler dropped a query halfway, another response can arrive in place of this one.
         let (echo, settings) = (fastrand::u64(..).to_string(), &self.state.settings);
         let text = match next {
@@ -90,16 +113,19 @@ impl Backend<MySql> {
             }
         };
         let mut results = QueryResults::<MySql>::to(self.tx.conn(), text).await;
-        let mut first = results.rows.iter().take(2);
-        let Some(at) = first.position(|row| row.text(0).is_ok_and(|it| it == echo)) else {
+        let is_echo = |row: &Row<MySql>| row.text(0).is_ok_and(|it| it == echo);
+        let Some(at) = results.rows.iter().position(is_echo) else {
             return Err((
                 results.completed(),
                 results.error.unwrap_or_else(out_of_sync),
             ));
         };
         self.state.transaction = None;
-        results.rows.drain(..=at);
-        Ok(results)
+        let rows = results.rows.drain(..=at).take(at).collect();
+        Ok(Ended {
+            rows,
+            next: results,
+        })
     }
 }
 

@@ -3,13 +3,14 @@
 //! Such a row stays after its lease has ended, because a call that failed may still have had its effect. A message with
 //! any row here has *begun*, and must keep its consumer and id, from which its idempotency keys are derived.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use inbox_core::__internal::{PayloadHash, StepResult};
 
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::driver::dialect::Dialect;
-use crate::db::driver::query::Query;
+use crate::db::driver::query::{Driver, Query, Row};
 
 /// The condition for a step that is leased with the token `$3`.
 const IS_HELD: &str = "result IS NULL AND leased_by = $3";
@@ -62,6 +63,22 @@ pub(crate) enum StepState {
     Busy,
 }
 
+impl StepState {
+    /// Reads the result of the SELECT of [`lease_sql`].
+    pub(in crate::db) fn read<Db: Driver>(rows: &[Row<Db>]) -> sqlx::Result<Self> {
+        let [row] = rows else {
+            return Ok(Self::Busy);
+        };
+        let Some(json) = row.optional_bytes(0)? else {
+            return Ok(Self::Leased);
+        };
+        Ok(Self::Completed {
+            result: StepResult { json },
+            payload_hash: row.optional_bytes(1)?,
+        })
+    }
+}
+
 /// The steps of one message, in the open transaction.
 pub(crate) struct StepRows<'c, Db: Dialect> {
     conn: &'c mut Db::Connection,
@@ -89,46 +106,31 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         Ok(self.query(select).optional(self.conn).await?.is_some())
     }
 
-    /// Returns the state of a step that this attempt has not leased.
-    async fn state(&mut self, step: &str) -> sqlx::Result<StepState> {
-        let select = format!(
-            "SELECT result, payload_hash FROM {} WHERE {BY_KEY} AND step = $3 AND result IS NOT NULL",
-            self.table
-        );
-        let Some(row) = self.query(select).id(step).optional(self.conn).await? else {
-            return Ok(StepState::Busy);
-        };
-        let json = row.bytes("result")?;
-        Ok(StepState::Completed {
-            result: StepResult { json },
-            payload_hash: row.optional_bytes("payload_hash")?,
-        })
-    }
-
     /// Leases a step, unless it has a result or another attempt holds its lease. Stores a result even without the lease.
     pub(in crate::db) async fn write(&mut self, write: &StepWrite<'_>) -> sqlx::Result<StepState> {
         let StepWrite { step, lease, .. } = *write;
-        self.lock(step, lease).await?;
-        let written = match write.result {
-            None => self.lease(step, lease).await?,
-            Some((result, payload_hash)) => self.store(step, result, payload_hash).await?,
+        let Some((result, hash)) = write.result else {
+            return self.lease(step, lease).await;
         };
-        match written {
-            Some(state) => Ok(state),
-            None => self.state(step).await,
+        if let Some(stored) = self.store(step, result, hash).await? {
+            return Ok(stored);
         }
+        // Another attempt was first, or the row is gone. This finds that attempt's result, or else creates the row.
+        let state = self.lease(step, lease).await?;
+        Ok(self.store(step, result, hash).await?.unwrap_or(state))
     }
 
-    async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<Option<StepState>> {
-        let (now, until, token) = (Db::CURRENT_TIME, lease.until::<Db>(), lease.token());
-        let update = format!(
-            "UPDATE {} SET leased_by = $4, leased_until = {until}, written_at = {now} \
-             WHERE {BY_KEY} AND step = $3 AND result IS NULL AND (leased_by = $4 OR {})",
-            self.table,
-            is_expired::<Db>(lease.duration)
-        );
-        let update = self.query(update).id(step).text(&*token);
-        Ok((update.execute(self.conn).await? > 0).then_some(StepState::Leased))
+    async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
+        let (token, mut rows) = (lease.token(), Vec::new());
+        for sql in lease_sql::<Db>(self.table, lease, ["$1", "$2", "$3", "$4"]) {
+            rows = self
+                .query(sql)
+                .id(step)
+                .text(&*token)
+                .all(self.conn)
+                .await?;
+        }
+        StepState::read(&rows)
     }
 
     async fn store(
@@ -185,21 +187,6 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         rows.iter().map(|row| row.text(0)).collect()
     }
 
-    /// Locks a step's row, and creates it under this lease if it is missing.
-    async fn lock(&mut self, step: &str, lease: StepLease) -> sqlx::Result<()> {
-        let key = format!("{KEY_COLUMNS}, step");
-        let upsert = format!(
-            "INSERT INTO {} ({key}, leased_by, leased_until, written_at) VALUES ($1, $2, $3, $4, {}, {}) {}",
-            self.table,
-            lease.until::<Db>(),
-            Db::CURRENT_TIME,
-            Db::on_conflict(self.table, &key, &[("step", "excluded.step")], "FALSE"),
-        );
-        let token = lease.token();
-        let upsert = self.query(upsert).id(step).text(&*token);
-        upsert.execute(self.conn).await.map(drop)
-    }
-
     fn query(&self, text: String) -> Query<'c, Db> {
         let query = self.key.query(text);
         if Db::KEEPS_PLANS {
@@ -208,6 +195,42 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
             query
         }
     }
+}
+
+/// Returns an upsert that locks a step's row and leases it if possible, and a SELECT for [`StepState::read`].
+///
+/// The last argument has SQL expressions for the message id, the consumer, the step and the lease's token.
+pub(in crate::db) fn lease_sql<Db: Dialect>(
+    table: &str,
+    lease: StepLease,
+    [id, consumer, step, token]: [impl Display; 4],
+) -> [String; 2] {
+    let (key, now, until) = (
+        format!("{KEY_COLUMNS}, step"),
+        Db::CURRENT_TIME,
+        lease.until::<Db>(),
+    );
+    let is_free = format!(
+        "result IS NULL AND (leased_by = {token} OR {})",
+        is_expired::<Db>(lease.duration)
+    );
+    // MySQL checks the condition again for each change. It stays true, because the token changes first.
+    let changes = [
+        ("leased_by", "excluded.leased_by"),
+        ("leased_until", "excluded.leased_until"),
+        ("written_at", "excluded.written_at"),
+    ];
+    [
+        format!(
+            "INSERT INTO {table} ({key}, leased_by, leased_until, written_at) \
+             VALUES ({id}, {consumer}, {step}, {token}, {until}, {now}) {}",
+            Db::on_conflict(table, &key, &changes, &is_free),
+        ),
+        format!(
+            "SELECT result, payload_hash FROM {table} WHERE message_id = {id} AND consumer_name = {consumer} \
+             AND step = {step} AND (result IS NOT NULL OR leased_by = {token})"
+        ),
+    ]
 }
 
 /// A lease that was written in the future counts as expired, because the clock has since been set back.

@@ -626,7 +626,10 @@ impl<Db: InboxDatabase> Session<Db> {
         self.check_primary()?;
         self.commit_began = Some(Instant::now());
         let committed = Db::commit_step(&mut self.backend, begin, write).await;
-        self.end_commit(committed.as_ref().err().is_none_or(Db::is_known_rollback));
+        // A lease can time out at a lock before its COMMIT, and then leaves nothing running.
+        let has_ended =
+            |error| Db::is_known_rollback(error) || Db::classify(error) == ErrorClass::Transient;
+        self.end_commit(committed.as_ref().err().is_none_or(has_ended));
         if let Some(state) = committed? {
             return Ok(state);
         }

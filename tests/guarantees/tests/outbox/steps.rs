@@ -243,6 +243,24 @@ on_each_database_tiered!(
         assert_eq!(producer.sandbox.balance("acc-1").await, 77);
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_result_is_stored_even_if_its_lease_was_deleted_during_the_call() {
+        let (producer, card) = with_card::<Db>().await;
+        let hold = card.hold();
+        let running = inbox(&producer, &card, charge::handler()).start().await;
+        card.until_called().await;
+        producer.sandbox.run("DELETE FROM inbox_steps").await;
+        drop(hold);
+        producer.sandbox.until_acked().await;
+        running.stop().await;
+        let sandbox = &producer.sandbox;
+        assert_eq!((card.calls(), sandbox.balance("acc-1").await), (1, 1));
+        assert_eq!(
+            sandbox.count("inbox_steps WHERE result IS NOT NULL").await,
+            1
+        );
+    }
+
     #[inbox_handler(consumer = "billing")]
     async fn rejects_the_first(
         order: OrderPlaced,

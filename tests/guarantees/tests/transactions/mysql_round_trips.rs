@@ -3,12 +3,16 @@
 use std::sync::{Arc, Mutex};
 
 use inbox_guarantees::tap::{From, Listener, Tap};
-use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, order};
-use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
+use inbox_guarantees::{BuilderExt as _, OrderPlaced, Sandbox, TestDatabase as _, bill, order};
+use inbox_runtime::handler::HandlerFn;
+use inbox_runtime::{HandlerError, MessageId, Steps, Tx, inbox_handler};
 use sqlx::MySql;
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions, MySqlSslMode};
 
 const MESSAGES: usize = 50;
+
+/// Occurs only in the insert of a claim.
+const CLAIM: &str = "claim_nonce, received_at) VALUES";
 
 /// Collects the requests of all connections. One ends when the server responds.
 struct Requests {
@@ -35,9 +39,29 @@ async fn charge(order: OrderPlaced, tx: &mut Tx<MySql>, id: MessageId) -> Result
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_message_under_backlog_costs_one_round_trip_and_eight_statements() {
-    let (sandbox, all) = (MySql::fresh(2).await, Arc::<Mutex<_>>::default());
+#[inbox_handler(consumer = "billing")]
+async fn call_and_charge(
+    order: OrderPlaced,
+    steps: Steps<MySql>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    steps
+        .run("call", async |_| Ok::<_, HandlerError>("marker".to_owned()))
+        .await?;
+    charge(order, &mut *steps.begin().await, id).await
+}
+
+fn ids(count: usize) -> Vec<String> {
+    Vec::from_iter((0..count).map(|n| format!("m-{n:03}")))
+}
+
+/// Processes these messages with one worker, and returns the requests of all of the inbox's connections.
+async fn requests(
+    sandbox: &Sandbox<MySql>,
+    handler: HandlerFn<MySql>,
+    ids: &[String],
+) -> Vec<String> {
+    let all = Arc::<Mutex<_>>::default();
     let direct: MySqlConnectOptions = sandbox.url.parse().unwrap();
     let server = format!("{}:{}", direct.get_host(), direct.get_port());
     let shared = Arc::clone(&all);
@@ -50,27 +74,82 @@ async fn a_message_under_backlog_costs_one_round_trip_and_eight_statements() {
         .port(tap.address().port())
         .ssl_mode(MySqlSslMode::Disabled);
     let pool = MySqlPoolOptions::new().connect_lazy_with(tapped);
-    // The duplicate fails the claim that follows a commit, which must still count.
-    let ids = Vec::from_iter((0..MESSAGES).map(|n| format!("m-{n:02}")));
-    for id in ids.iter().chain(&ids[..1]) {
+    for id in ids {
         sandbox.publish(order(id));
     }
-    let inbox = sandbox.inbox_on(pool).register(charge::handler());
+    let inbox = sandbox.inbox_on(pool).register(handler);
     let running = inbox.concurrency(1).start().await;
     sandbox.until_acked().await;
     running.stop().await;
+    all.lock().unwrap().clone()
+}
 
-    let requests = all.lock().unwrap().clone();
-    let has_both = |it: &&String| it.contains("XA COMMIT") && it.contains("INSERT INTO");
-    let counts = Vec::from_iter(
-        requests
-            .iter()
-            .filter(has_both)
-            .map(|it| it.split("; ").count()),
-    );
+/// Returns the number of statements of each request that contains all of the `texts`.
+fn sizes(requests: &[String], texts: &[&str]) -> Vec<usize> {
+    let has_all = |request: &&String| texts.iter().all(|text| request.contains(text));
+    let matching = requests.iter().filter(has_all);
+    matching.map(|it| it.split("; ").count()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_under_backlog_costs_one_round_trip_and_eight_statements() {
+    let (sandbox, ids) = (MySql::fresh(2).await, ids(MESSAGES));
+    // The duplicate fails the claim that follows a commit, which must still count.
+    let requests = requests(&sandbox, charge::handler(), &[&ids, &ids[..1]].concat()).await;
+
+    let sizes = sizes(&requests, &["XA COMMIT", CLAIM]);
     // The first message may finish before the others have arrived.
-    assert!(counts.len() >= MESSAGES - 2, "{requests:?}");
-    assert!(counts.iter().all(|count| *count == 8), "{counts:?}");
+    assert!(sizes.len() >= MESSAGES - 2, "{requests:?}");
+    assert!(sizes.iter().all(|size| *size == 8), "{sizes:?}");
     sandbox.assert_stored_exactly(ids).await;
     assert_eq!(sandbox.count("inbox_attempts").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_duplicate_under_backlog_costs_one_round_trip() {
+    let (sandbox, ids) = (MySql::fresh(2).await, ids(MESSAGES + 1));
+    requests(&sandbox, charge::handler(), &ids[..MESSAGES]).await;
+    // The last message is new, so its claim must hold after the rollback in its round trip.
+    let requests = requests(&sandbox, charge::handler(), &ids).await;
+
+    let sizes = sizes(&requests, &["LOCK IN SHARE MODE", "XA ROLLBACK", CLAIM]);
+    assert!(sizes.len() >= MESSAGES - 2, "{requests:?}");
+    sandbox.assert_stored_exactly(ids).await;
+    assert_eq!(sandbox.count("inbox_dead_letters").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicates_anywhere_in_a_group_are_skipped_and_a_few_cost_few_round_trips() {
+    let (mut random, all) = (fastrand::Rng::with_seed(1), ids(400));
+    let handler = || charge::handler().messages_per_transaction(64);
+    for one_in in [1, 2, 5, 100] {
+        let sandbox = MySql::fresh(2).await;
+        let known = Vec::from_iter(all.iter().filter(|_| random.u8(..one_in) == 0).cloned());
+        assert!(!known.is_empty());
+        requests(&sandbox, handler(), &known).await;
+        let requests = requests(&sandbox, handler(), &all).await;
+
+        sandbox.assert_stored_exactly(all.clone()).await;
+        assert_eq!(sandbox.count("inbox_dead_letters").await, 0);
+        if one_in == 100 {
+            let retried = requests
+                .iter()
+                .filter(|it| it.contains(CLAIM) && !it.contains("XA START"));
+            assert!(retried.count() <= 12 * known.len(), "{requests:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_step_is_leased_in_one_round_trip_and_its_result_is_never_in_a_statement() {
+    let (sandbox, ids) = (MySql::fresh(2).await, ids(MESSAGES));
+    let requests = requests(&sandbox, call_and_charge::handler(), &ids).await;
+
+    let leases = sizes(&requests, &["XA START", "inbox_steps", "XA COMMIT"]);
+    assert_eq!(leases, [8; MESSAGES]);
+    assert_eq!(sizes(&requests, &["marker"]).len(), MESSAGES);
+    assert!(sizes(&requests, &["marker", "inbox_steps"]).is_empty());
+    let stored = sandbox.count("inbox_steps WHERE result IS NOT NULL").await;
+    assert_eq!(stored, i64::try_from(MESSAGES).unwrap());
+    sandbox.assert_stored_exactly(ids).await;
 }
