@@ -24,7 +24,7 @@ use crate::db::tables::claim::{
 const FIND_WAIT: u64 = 5;
 
 /// Keeps a query well below the smallest usual `max_allowed_packet`.
-pub(super) const LOOKUPS_PER_QUERY: usize = 256;
+const LOOKUPS_PER_QUERY: usize = 256;
 
 impl Claiming for MySql {
     async fn claim(
@@ -65,15 +65,34 @@ impl Claiming for MySql {
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
     ) -> sqlx::Result<Vec<Option<ExistingClaim>>> {
-        duplicates::existing(backend, keys).await
+        let (conn, statements) = backend.parts();
+        let rows = look_up(conn, &duplicates::selects(statements, keys)).await?;
+        duplicates::read(keys, &rows)
     }
 
+    /// Reading the claims shares a round trip with the rollback and the next claims.
     async fn skip(
         backend: &mut Backend<Self>,
         keys: &[ClaimKey<'_>],
         next: Option<&Claims<'_>>,
     ) -> sqlx::Result<(Vec<Option<ExistingClaim>>, NextClaimed)> {
-        duplicates::skip(backend, keys, next).await
+        check_depth(&backend.tx)?;
+        let xid = backend.state.transaction.ok_or_else(out_of_sync)?;
+        let mut selects = duplicates::selects(&backend.statements, keys);
+        let mut last = selects.split_off(selects.len().saturating_sub(LOOKUPS_PER_QUERY));
+        let mut rows = look_up(backend.tx.conn(), &selects).await?;
+        last.push(format!("XA END {xid}; XA ROLLBACK {xid}"));
+        let (group, next) = next
+            .and_then(|next| SentClaims::ahead(backend, next))
+            .unzip();
+        let ended = backend.end(&last.join("; "), next).await;
+        let ended = ended.map_err(|(_, error)| error)?;
+        rows.extend(ended.rows);
+        let claimed = match group {
+            Some(group) => Some(group.read(backend, ended.next).await),
+            None => None,
+        };
+        Ok((duplicates::read(keys, &rows)?, claimed))
     }
 
     async fn committed_nonce(
@@ -351,10 +370,7 @@ fn select_lookups(statements: &Statements, claims: &Claims<'_>, are_won: &[bool]
     lookups
 }
 
-pub(super) async fn look_up(
-    conn: &mut MySqlConnection,
-    lookups: &[String],
-) -> sqlx::Result<Vec<Row<MySql>>> {
+async fn look_up(conn: &mut MySqlConnection, lookups: &[String]) -> sqlx::Result<Vec<Row<MySql>>> {
     let mut rows = Vec::with_capacity(lookups.len());
     for lookups in lookups.chunks(LOOKUPS_PER_QUERY) {
         rows.extend(all_rows::<MySql>(conn, lookups.join("; ")).await?);

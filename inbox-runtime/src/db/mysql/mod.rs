@@ -11,7 +11,7 @@
 //! XA END ..; XA COMMIT .. ONE PHASE; SET ..; SELECT ..     -- commit.rs and session.rs
 //! ```
 //!
-//! Under a backlog, the next claim joins the second one. A duplicate (`duplicates.rs`) then costs one round trip too.
+//! Under a backlog, the next claim joins the second one. A duplicate then costs one round trip too.
 
 mod claim;
 mod commit;
