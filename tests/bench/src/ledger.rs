@@ -1,6 +1,7 @@
 //! The application on each database: its handlers, its hand-written loop, and the check of its effects.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use inbox_runtime::{HandlerError, InboxDatabase, MessageId, Steps, Tx, inbox_handler};
@@ -104,6 +105,28 @@ macro_rules! ledger {
                     .await?;
                 let mut tx = steps.begin().await;
                 Ok(charge(order, &mut tx, id).await?)
+            }
+
+            /// This and `delaying` fail after their writes, so that a missing rollback would show in the ledger.
+            #[inbox_handler(consumer = "bench")]
+            pub(crate) async fn rejecting(
+                order: OrderPlaced,
+                tx: &mut Tx<Db>,
+                id: MessageId,
+            ) -> std::result::Result<(), HandlerError> {
+                charge(order, tx, id).await?;
+                Err(HandlerError::reject("the account is closed"))
+            }
+
+            #[inbox_handler(consumer = "bench")]
+            pub(crate) async fn delaying(
+                order: OrderPlaced,
+                tx: &mut Tx<Db>,
+                id: MessageId,
+            ) -> std::result::Result<(), HandlerError> {
+                charge(order, tx, id).await?;
+                let hour = Duration::from_hours(1);
+                Err(HandlerError::retry_after(hour, "the account is locked"))
             }
 
             #[async_trait]
@@ -244,7 +267,7 @@ pub(crate) async fn check_failing<Db: Ledger>(pool: &Pool<Db>, messages: usize) 
     Ok(())
 }
 
-async fn check_count<Db: Ledger>(
+pub(crate) async fn check_count<Db: Ledger>(
     pool: &Pool<Db>,
     sql: &'static str,
     expected: usize,

@@ -10,6 +10,7 @@ mod drivers;
 mod framework;
 mod growth;
 mod handlers;
+mod incidents;
 mod ledger;
 mod memory;
 mod network;
@@ -62,6 +63,7 @@ async fn bench() -> Result<()> {
     let parts = [
         handlers::part(&database, &options),
         payloads::part(&database, &options),
+        incidents::part(&database, &options),
         quiet::part(&database, &options),
         memory::calls(&database),
         memory::backlog(&database),

@@ -9,7 +9,8 @@ use crate::Result;
 use crate::database::{DATABASE, Database, Path, address};
 use crate::ledger::{ConnectOptions, Ledger, insert_accounts};
 use crate::network::DelayProxy;
-use crate::options::variable;
+use crate::options::{Options, variable};
+use crate::results::{Comparison, on_each_path};
 use crate::stopwatch::Pid;
 
 const MARIADB_TABLES: &str = "
@@ -29,6 +30,26 @@ pub(crate) struct Server<Db: Ledger> {
     pub(crate) process: Option<Pid>,
     _proxy: Option<DelayProxy>,
     _folder: Option<TempDir>,
+}
+
+impl<Db: Ledger> Server<Db> {
+    /// Runs `compare` on a new server for each path, and returns the server's name and the ratios as cells.
+    pub(crate) async fn compare(
+        options: &Options,
+        server: impl AsyncFn(Path) -> Result<Option<Self>>,
+        compare: impl AsyncFn(&Self) -> Result<Comparison>,
+    ) -> Result<String> {
+        let mut name = String::new();
+        let compare = async |path| {
+            let Some(server) = server(path).await? else {
+                return Ok(None);
+            };
+            name.clone_from(&server.name);
+            compare(&server).await.map(Some)
+        };
+        let ratios = on_each_path(options, compare).await?;
+        Ok(format!("{name} | {ratios}"))
+    }
 }
 
 impl Server<Postgres> {
@@ -66,8 +87,11 @@ impl Server<MySql> {
         let admin = MySqlPool::connect_with(options.clone()).await?;
         let create = format!("DROP DATABASE IF EXISTS {DATABASE}; CREATE DATABASE {DATABASE}");
         admin.execute(AssertSqlSafe(create)).await?;
-        let about = sqlx::query_as("SELECT substring_index(version(), '-', 1), @@pid_file");
-        let (version, pid_file): (String, String) = about.fetch_one(&admin).await?;
+        let about = sqlx::query_as(
+            "SELECT concat(if(version() LIKE '%MariaDB%', 'MariaDB ', 'MySQL '), substring_index(version(), '-', 1)), \
+             @@pid_file",
+        );
+        let (name, pid_file): (String, String) = about.fetch_one(&admin).await?;
 
         let options = options.database(DATABASE);
         let pool = MySqlPool::connect_with(options.clone()).await?;
@@ -76,7 +100,7 @@ impl Server<MySql> {
         inbox_runtime::migrate(&pool).await?;
         let (port, proxy) = port_on(path, options.get_host(), options.get_port()).await?;
         Ok(Self {
-            name: format!("MariaDB {version}"),
+            name,
             options: options.port(port),
             process: Some(Pid(std::fs::read_to_string(pid_file)?.trim().parse()?)),
             _proxy: proxy,

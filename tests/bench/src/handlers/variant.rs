@@ -22,7 +22,7 @@ use crate::framework::{self, POOL, SOURCE, until};
 use crate::ledger::{self, Checkout, LOOP_POOL, Ledger, connect};
 use crate::options::Options;
 use crate::preloaded::Preloaded;
-use crate::results::{Comparison, Side, on_each_path};
+use crate::results::{Comparison, Side};
 use crate::stopwatch::{Pid, Stopwatch, Taken};
 use crate::workload::{ACCOUNTS, Headers, NOTE_BYTES, Work, is_failing, random_accounts, read};
 
@@ -124,16 +124,8 @@ impl<Db: Ledger> Variant<Db> {
         options: &Options,
         server: impl AsyncFn(Path) -> Result<Option<Server<Db>>>,
     ) -> Result<String> {
-        let mut name = String::new();
-        let compare = async |path| {
-            let Some(server) = server(path).await? else {
-                return Ok(None);
-            };
-            name.clone_from(&server.name);
-            Box::pin(self.compare(options, &server)).await.map(Some)
-        };
-        let ratios = on_each_path(options, compare).await?;
-        Ok(format!("{name} | {ratios}"))
+        let compare = async |server: &Server<Db>| Box::pin(self.compare(options, server)).await;
+        Server::compare(options, server, compare).await
     }
 
     pub(crate) async fn compare(
