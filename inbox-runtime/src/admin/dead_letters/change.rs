@@ -6,14 +6,16 @@
 use inbox_core::Envelope;
 
 use super::advice::refuse;
-use super::facts::gather;
+use super::facts::{gather, with_traces};
 use super::handle::{DeadLetters, ReplayOutcome};
 use super::policy::{Decision, Force, decide};
 use crate::admin::handle::CLAIM_TIMEOUT;
 use crate::admin::transaction::commit;
 use crate::admin::{AdminError, CanChange};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
-use crate::db::{Claim, ClaimKey, ClaimOutcome, Claims, DeadLetterEntry, InboxDatabase, Session};
+use crate::db::{
+    Claim, ClaimKey, ClaimOutcome, Claims, DeadLetterEntry, InboxDatabase, Session, Traces,
+};
 
 /// What a discard does with the record that keeps copies of the message from running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,10 +130,17 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             session.messages().lock_order(consumer).await?;
         }
         let (by, statements) = (self.admin.role.name(), self.admin.statements());
+        let without_traces = session.messages().without_traces(&all_locked).await?;
         for entry in &all_locked {
             let held = key_to_hold(entry, force);
             let has_new_claim = held.is_some() && !session.holds_committed_claim();
-            let facts = gather::<Db>(session.tx(), statements, entry, has_new_claim).await?;
+            let is_alone = has_new_claim && without_traces.contains(&entry.id.0);
+            let facts = match is_alone {
+                true => {
+                    with_traces::<Db>(session.tx(), statements, entry, Traces::default()).await?
+                }
+                false => gather::<Db>(session.tx(), statements, entry, has_new_claim).await?,
+            };
             // Without a key, `queue` would have the id read again, which only `ReadId` has found safe.
             let claimed = || held.ok_or_else(|| not_claimed(entry));
             let (key, rerun) = match decide(&facts, force) {
@@ -143,6 +152,9 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
                 Decision::AlreadyQueued => return Ok(ReplayOutcome::AlreadyQueued),
                 Decision::Refuse(why) => return Err(refuse(entry, &facts, why)),
             };
+            if let Some(key) = key.filter(|_| !is_alone) {
+                session.dead_letters().supersede_discarded(key).await?;
+            }
             queue(session, entry, key, rerun.as_deref(), by).await?;
             if let Some(key) = held {
                 session.withdraw_claim(key).await?;
@@ -198,6 +210,9 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             } else if let Some(key) = ClaimKey::of_dead_letter(entry) {
                 session.dead_letters().forget_discarded(key).await?;
             }
+        }
+        if let Some(key) = keys.first() {
+            session.messages().lock_order(key.consumer).await?;
         }
         for key in keys {
             session.messages().remove_dead(key).await?;
@@ -354,7 +369,6 @@ async fn queue<Db: InboxDatabase>(
         return Ok(());
     };
     session.dead_letters().reset_attempts(key).await?;
-    session.dead_letters().supersede_discarded(key).await?;
     // Storing a message takes no claim, so one may have got the row since the facts were read.
     if !session.messages().queue_dead_letter(entry, key).await? {
         return Err(AdminError::busy(&subject(id), None));

@@ -3,7 +3,7 @@
 use super::policy::Facts;
 use crate::db::{
     ClaimKey, ConsumerRow, ConsumerRows, DeadLetterEntry, DeadLetterReason, InboxDatabase,
-    StoredRows,
+    StoredRows, Traces,
 };
 
 /// Set `has_new_claim` if the open transaction has inserted the message's claim.
@@ -15,6 +15,16 @@ pub(super) async fn gather<Db: InboxDatabase>(
 ) -> sqlx::Result<Facts> {
     let mut rows = StoredRows::<Db>::new(conn, statements);
     let traces = rows.traces(entry, has_new_claim).await?;
+    with_traces::<Db>(conn, statements, entry, traces).await
+}
+
+/// Like [`gather`], if the traces are already known.
+pub(super) async fn with_traces<Db: InboxDatabase>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    entry: &DeadLetterEntry,
+    traces: Traces,
+) -> sqlx::Result<Facts> {
     Ok(Facts {
         id: entry.id.0,
         reason: entry.reason,

@@ -26,6 +26,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn skip(&mut self, blocked: &BlockedKey) -> sqlx::Result<bool> {
         let id = stored_id(&blocked.message_id, blocked.tenant.as_deref());
         let key = ClaimKey::new(&blocked.consumer, StoredId::from_encoded(&id));
+        self.lock_order(key.consumer).await?;
         let Some(row) = self.lock_row(key).await? else {
             return Ok(false);
         };
@@ -37,6 +38,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     /// Copies a dead letter's message into this table, due now. Returns `false` if its id has an unfinished row.
+    ///
+    /// The caller must hold the consumer's [order lock](Self::lock_order).
     pub(crate) async fn queue_dead_letter(
         &mut self,
         entry: &DeadLetterEntry,
@@ -78,6 +81,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key. The row of a rerun
     /// becomes done again instead.
+    ///
+    /// The caller must hold the consumer's [order lock](Self::lock_order).
     pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         if let Some(row) = self.lock_row(key).await?
             && matches!(row.status, Some(Dead | Stopped))
@@ -94,7 +99,6 @@ impl<Db: Storing> StoredRows<'_, Db> {
     }
 
     async fn lock_row(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Locked>> {
-        self.lock_order(key.consumer).await?;
         let select = format!(
             "SELECT id, status, ordering_key FROM {} WHERE {BY_KEY} {}",
             self.table,

@@ -1,9 +1,11 @@
 //! Reads what the other tables hold under a dead letter's id, and whose message it is. This takes no locks.
 
+use std::collections::BTreeSet;
+
 use inbox_core::__internal::PayloadHash;
 
 use crate::db::database::Storing;
-use crate::db::driver::dialect::id_list;
+use crate::db::driver::dialect::{has_id, id_list};
 use crate::db::driver::query::Query;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey, ExistingClaim};
 use crate::db::tables::dead_letters::DeadLetterRows;
@@ -62,6 +64,33 @@ impl<Db: Storing> StoredRows<'_, Db> {
             traces.waiting = Some(Holder::Own);
         }
         Ok(traces)
+    }
+
+    /// Returns those of these dead letters that have no [`traces`](Self::traces) other than a claim, and share their id
+    /// with no other dead letter. Nearly all are such, and one query for a group saves several for each.
+    pub(crate) async fn without_traces(
+        &mut self,
+        entries: &[DeadLetterEntry],
+    ) -> sqlx::Result<BTreeSet<i64>> {
+        const HAS_KEY: &str =
+            "message_id = letter.message_id AND consumer_name = letter.consumer_name";
+        let tables = Db::table_names(self.statements);
+        let (letters, messages, steps) = (&tables.dead_letters, &tables.messages, &tables.steps);
+        // The server could turn NOT EXISTS into a join that reads the whole table.
+        let none_of = [
+            format!("{letters} AS sibling WHERE {HAS_KEY} AND sibling.id <> letter.id"),
+            format!("{messages} AS own WHERE {HAS_KEY} AND status NOT IN ({Dead}, {Stopped})"),
+            format!("{messages} AS queued WHERE {IS_REPLAY_OF_LETTER}"),
+            format!("{steps} AS step WHERE {HAS_KEY}"),
+        ]
+        .map(|rows| format!("(SELECT 1 FROM {rows} LIMIT 1) IS NULL"));
+        let select = Query::<Db>::new(format!(
+            "SELECT id FROM {letters} AS letter WHERE {} AND {}",
+            has_id(entries.iter().map(|it| it.id.0)),
+            none_of.join(" AND ")
+        ));
+        let rows = select.uncached().all(self.conn).await?;
+        rows.iter().map(|row| row.integer(0)).collect()
     }
 
     /// Returns one of these dead letters whose replay waits or runs, and the row of that replay.

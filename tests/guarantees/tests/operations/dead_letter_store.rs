@@ -962,6 +962,11 @@ on_each_database_tiered!(
         let done = "INSERT INTO inbox_messages (message_id, consumer_name, source, headers, payload, status)
             VALUES ('m-90', 'billing', 'orders', '{}', '', 'done')";
         sandbox.run(done).await;
+        // So is one whose id is blocked by a discarded message, until its replay supersedes that.
+        let copy = Envelope::new("other").id("m-140");
+        let discarded = keeper.keep(DeadLetterReason::Rejected, &copy).await;
+        let admin = sandbox.admin().await;
+        admin.dead_letters().discard(discarded).await.unwrap();
 
         let checkouts = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&checkouts);
