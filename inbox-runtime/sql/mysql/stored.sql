@@ -29,9 +29,24 @@ VALUES {rows};
     TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND,
     GREATEST(UTC_TIMESTAMP(6), TIMESTAMP '1970-01-01 00:00:00' + INTERVAL {due} MICROSECOND));
 
+-- name: due_rows
+-- The clauses for up to $2 due messages of the consumer $1. The scan starts at the due time $3, in microseconds since
+-- 1970, and the id $4.
+FROM {messages}
+WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
+    AND next_attempt_at <= UTC_TIMESTAMP(6)
+    AND ($3 = 0 OR next_attempt_at > TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND
+        OR (next_attempt_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND AND id >= $4))
+ORDER BY next_attempt_at, id LIMIT $2;
+
+-- name: count_due
+-- Finds the limit for `select_due`, so that it stops at its last row. MariaDB notices the end of a range only at the
+-- next live index entry. During a backup, it first passes the entries of all leases since the snapshot began, which
+-- costs a locking scan far more than this one.
+SELECT count(*) FROM (SELECT 1 {due_rows}) AS due;
+
 -- name: select_due
--- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
--- The scan starts at the due time $3, in microseconds since 1970, and the id $4.
+-- Selects and locks the due messages. `lease` follows in the same transaction.
 SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     TIMESTAMPDIFF(MICROSECOND, NULLIF(stored_at, received_at), UTC_TIMESTAMP(6)),
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', next_attempt_at),
@@ -41,19 +56,14 @@ SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     TIMESTAMPDIFF(MICROSECOND, '1970-01-01', created_at) AS created_at_micros,
     is_stored
-FROM {messages}
-WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
-    AND next_attempt_at <= UTC_TIMESTAMP(6)
-    AND ($3 = 0 OR next_attempt_at > TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND
-        OR (next_attempt_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL $3 MICROSECOND AND id >= $4))
-ORDER BY next_attempt_at, id LIMIT $2
+{due_rows}
 FOR UPDATE SKIP LOCKED;
 
 -- name: lease
--- Leases rows to the worker $1 for $2 microseconds. {nonce} is the random part of the tokens.
+-- Leases rows to {worker} for {duration} microseconds. {nonce} is the random part of the tokens.
 UPDATE {messages}
-SET status = 'processing', claimed_by = $1, claim_token = concat('{nonce}', id),
-    claimed_at = UTC_TIMESTAMP(6), next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL $2 MICROSECOND
+SET status = 'processing', claimed_by = {worker}, claim_token = concat('{nonce}', id),
+    claimed_at = UTC_TIMESTAMP(6), next_attempt_at = UTC_TIMESTAMP(6) + INTERVAL {duration} MICROSECOND
 WHERE id IN ({ids});
 
 -- name: renew

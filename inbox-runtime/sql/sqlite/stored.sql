@@ -30,8 +30,16 @@ VALUES {rows};
     strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch'),
     max(strftime('%Y-%m-%dT%H:%M:%fZ', 'now'), strftime('%Y-%m-%dT%H:%M:%fZ', {due} / 1e6, 'unixepoch')));
 
+-- name: due_rows
+-- The clauses for up to $2 due messages of the consumer $1.
+FROM {messages}
+WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
+    AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
+    AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE
+ORDER BY next_attempt_at, id LIMIT $2;
+
 -- name: select_due
--- Selects up to $2 due messages of the consumer $1. `lease` follows in the same transaction.
+-- Selects the due messages. `lease` follows in the same transaction.
 -- The scan always starts at the beginning, so it returns 0 as the due time.
 SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     CAST((unixepoch('subsec') - unixepoch(NULLIF(stored_at, received_at), 'auto', 'subsec')) * 1e6 AS INTEGER),
@@ -43,18 +51,14 @@ SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     CAST(round(unixepoch(created_at, 'subsec') * 1000) AS INTEGER) * 1000 AS created_at_micros,
     is_stored
-FROM {messages}
-WHERE status = 'pending' AND consumer_name = $1 AND is_retry = {is_retry} AND {is_subscribed}
-    AND next_attempt_at <= strftime('%Y-%m-%dT%H:%M:%fZ', 'now')
-    AND (julianday(next_attempt_at, 'auto') > julianday('now')) IS NOT TRUE
-ORDER BY next_attempt_at, id LIMIT $2;
+{due_rows};
 
 -- name: lease
--- Leases rows to the worker $1 for $2 microseconds. {nonce} is the random part of the tokens.
+-- Leases rows to {worker} for {duration} microseconds. {nonce} is the random part of the tokens.
 UPDATE {messages}
-SET status = 'processing', claimed_by = $1, claim_token = concat('{nonce}', id),
+SET status = 'processing', claimed_by = {worker}, claim_token = concat('{nonce}', id),
     claimed_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now'),
-    next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', $2 / 1e6))
+    next_attempt_at = strftime('%Y-%m-%dT%H:%M:%fZ', 'now', printf('%+.3f seconds', {duration} / 1e6))
 WHERE id IN ({ids});
 
 -- name: renew

@@ -50,7 +50,7 @@ templates! {
 
 templates! {
     /// The statements that store and lease messages on databases without arrays.
-    RowwiseSql { store, store_row, store_scheduled_row, select_due, lease }
+    RowwiseSql { store, store_row, store_scheduled_row, due_rows, select_due, lease }
 }
 
 /// The statements of one database, and the values of the placeholders that are known at startup.

@@ -32,7 +32,7 @@ templates! {
     /// The statements that are specific to MariaDB and MySQL.
     MySqlSql {
         claim, any_dead_letter, head, history, leased_history, claim_watermark, existing, committed_nonce,
-        new_dead_letters, new_watermark,
+        new_dead_letters, new_watermark, count_due,
     }
 }
 

@@ -27,7 +27,8 @@ impl Storing for MySql {
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         let statements = Arc::clone(&backend.statements);
-        lease_rowwise(backend, &statements.rowwise_sql, terms).await
+        let count_due = Some(&statements.sql.count_due);
+        lease_rowwise(backend, &statements.rowwise_sql, count_due, terms).await
     }
 
     /// Uses one statement per key, because in a subquery MySQL would read all of the key's rows. The statements are not

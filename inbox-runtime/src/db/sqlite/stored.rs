@@ -26,7 +26,7 @@ impl Storing for Sqlite {
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         let statements = Arc::clone(&backend.statements);
-        lease_rowwise(backend, &statements.rowwise_sql, terms).await
+        lease_rowwise(backend, &statements.rowwise_sql, None, terms).await
     }
 
     async fn first_rows(

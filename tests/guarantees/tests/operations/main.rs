@@ -64,5 +64,6 @@ mod slow {
     mod growth;
     mod locks;
     mod made_by_hand;
+    mod snapshots;
     mod switchover;
 }

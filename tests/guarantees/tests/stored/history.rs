@@ -29,6 +29,47 @@ on_each_server!(
         fleet.expect(&["a-1", "late"]).await;
         running.stop().await;
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_replay_that_is_older_than_a_done_message_runs_before_the_rest_of_its_key() {
+        let fleet = Fleet::<Db>::new().await;
+        fleet.store(ORDERED, &["a-1", "a-2"]).await;
+        let admin = fleet.sandbox.admin().await;
+        let first = fleet
+            .sandbox
+            .number("SELECT min(id) FROM inbox_messages")
+            .await;
+        admin.messages().dead_letter(first).await.unwrap();
+        let running = fleet.worker(ORDERED).start().await;
+        fleet.until_rows(1, "done_at IS NOT NULL").await;
+        running.stop().await;
+
+        let billing = Filter::new().consumer("billing");
+        admin
+            .dead_letters()
+            .replay_all(&billing, drop)
+            .await
+            .unwrap();
+        assert_eq!(fleet.rows("status = 'pending'").await, 1);
+        let hold = fleet.clerk.hold(|run| run.id == "a-1");
+        let running = fleet.inbox(ORDERED).start().await;
+        fleet.deliver(&["a-3"]).await;
+        assert_eq!(fleet.rows("status = 'waiting'").await, 1);
+        drop(hold);
+        fleet.expect_in_order(&["a-2", "a-1", "a-3"]).await;
+        running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_message_that_is_set_to_done_by_hand_hides_no_earlier_one_of_its_key() {
+        let fleet = Fleet::<Db>::new().await;
+        fleet.store(ORDERED, &["a-1", "a-2", "a-3", "a-4"]).await;
+        let by_hand = "UPDATE inbox_messages SET status = 'done' WHERE message_id = 'a-3'";
+        fleet.sandbox.run(by_hand).await;
+        let running = fleet.worker(ORDERED).start().await;
+        fleet.expect_in_order(&["a-1", "a-2", "a-4"]).await;
+        running.stop().await;
+    }
 );
 
 /// The messages share an ordering key, so each needs its own lease, and becomes the head after its due time was passed.
@@ -68,36 +109,6 @@ async fn leases_behind_an_old_transaction_do_not_read_the_finished_rows_again() 
         "SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'inbox_messages_due'";
     let read = fleet.sandbox.number(read).await;
     assert!(read < 10 * FINISHED, "{read} index entries were read");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replay_that_is_older_than_a_done_message_runs_before_the_rest_of_its_key() {
-    let fleet = Fleet::<Postgres>::new().await;
-    fleet.store(ORDERED, &["a-1", "a-2"]).await;
-    let admin = fleet.sandbox.admin().await;
-    let first = fleet
-        .sandbox
-        .number("SELECT min(id) FROM inbox_messages")
-        .await;
-    admin.messages().dead_letter(first).await.unwrap();
-    let running = fleet.worker(ORDERED).start().await;
-    fleet.until_rows(1, "done_at IS NOT NULL").await;
-    running.stop().await;
-
-    let billing = Filter::new().consumer("billing");
-    admin
-        .dead_letters()
-        .replay_all(&billing, drop)
-        .await
-        .unwrap();
-    assert_eq!(fleet.rows("status = 'pending'").await, 1);
-    let hold = fleet.clerk.hold(|run| run.id == "a-1");
-    let running = fleet.inbox(ORDERED).start().await;
-    fleet.deliver(&["a-3"]).await;
-    assert_eq!(fleet.rows("status = 'waiting'").await, 1);
-    drop(hold);
-    fleet.expect_in_order(&["a-2", "a-1", "a-3"]).await;
-    running.stop().await;
 }
 
 /// After a move by logical replication, the sequence starts again, and the purge has freed the low ids.

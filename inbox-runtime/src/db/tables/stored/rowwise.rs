@@ -9,8 +9,8 @@ use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
 use crate::db::database::{Backend, Storing};
 use crate::db::driver::dialect::{Dialect, id_list, list, time_literal};
-use crate::db::driver::query::Query;
-use crate::db::driver::templates::RowwiseSql;
+use crate::db::driver::query::{Query, run};
+use crate::db::driver::templates::{RowwiseSql, Template};
 use crate::db::values::status::MessageStatus::{Pending, Waiting};
 
 /// Inserts messages with a list of values for each.
@@ -65,9 +65,12 @@ fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) ->
 }
 
 /// Advances ordering keys, and then leases messages with a SELECT and an UPDATE.
+///
+/// `count_due` has the parameters of that SELECT, and lowers its limit.
 pub(in crate::db) async fn lease_rowwise<Db: Storing>(
     backend: &mut Backend<Db>,
     sql: &RowwiseSql,
+    count_due: Option<&Template>,
     terms: &LeaseTerms<'_>,
 ) -> sqlx::Result<Vec<LeasedMessage>> {
     let nonce = Nonce::new();
@@ -79,28 +82,36 @@ pub(in crate::db) async fn lease_rowwise<Db: Storing>(
             .await?;
     }
     let is_subscribed = Subscriptions::condition::<Db>(slice::from_ref(terms.subscriptions));
-    let select = Query::<Db>::new(sql.select_due.fill(&[
-        ("is_subscribed", &is_subscribed),
-        ("is_retry", if terms.is_retry { "1" } else { "0" }),
-    ]));
-    let rows = select
-        .id(&*terms.subscriptions.consumer)
-        .integer(terms.limit)
-        .integer(terms.from.time)
-        .integer(terms.from.row)
-        .all(conn)
-        .await?;
+    let is_retry = if terms.is_retry { "1" } else { "0" };
+    let due_rows = sql
+        .due_rows
+        .fill(&[("is_subscribed", &is_subscribed), ("is_retry", is_retry)]);
+    let due = |select: &Template, limit: usize| {
+        Query::<Db>::new(select.fill(&[("due_rows", &due_rows)]))
+            .id(&*terms.subscriptions.consumer)
+            .integer(limit)
+            .integer(terms.from.time)
+            .integer(terms.from.row)
+    };
+    let limit = match count_due.filter(|_| terms.limit > 0) {
+        Some(count) => due(count, terms.limit).one(conn).await?.integer(0)?,
+        None => terms.limit,
+    };
+    let rows = match limit {
+        0 => Vec::new(),
+        _ => due(&sql.select_due, limit).all(conn).await?,
+    };
     let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));
     let leased = leased.collect::<sqlx::Result<Vec<_>>>()?;
     if !leased.is_empty() {
         let ids = id_list(leased.iter().map(|message| message.lease.row));
-        let update = sql
-            .lease
-            .fill(&[("ids", &ids), ("nonce", &nonce.to_string())]);
-        let update = Query::<Db>::new(update)
-            .text(terms.worker)
-            .integer(terms.duration.as_micros());
-        update.uncached().execute(conn).await?;
+        let update = sql.lease.fill(&[
+            ("ids", &ids),
+            ("nonce", &nonce.to_string()),
+            ("worker", &Db::text_literal(terms.worker)),
+            ("duration", &terms.duration.as_micros().to_string()),
+        ]);
+        run::<Db>(conn, update).await?;
     }
     Db::commit(backend).await?;
     Ok(leased)

@@ -1,5 +1,4 @@
-//! Periodic work and the search for a head read no more in large tables than in small ones. Periodic work also copes
-//! with very many consumers.
+//! Periodic work reads no more in large tables than in small ones, and copes with very many consumers.
 
 use std::collections::HashMap;
 use std::fs;
@@ -16,8 +15,8 @@ use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::extract::{Incoming, Requirements};
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
-use inbox_runtime::{Envelope, InboxBuilder, Place, Tx};
-use sqlx::{Executor as _, MySql, Pool, Postgres, Sqlite};
+use inbox_runtime::{Envelope, InboxBuilder, Tx};
+use sqlx::{MySql, Pool, Postgres, Sqlite};
 
 use crate::alerts::skip;
 use crate::background::{STARTED, until_logged};
@@ -26,8 +25,8 @@ const MINUTE: Duration = Duration::from_mins(1);
 const HOUR: Duration = Duration::from_hours(1);
 
 /// The numbers of each kind of row, at the two sizes.
-const SMALL: u64 = 1_500;
-const LARGE: u64 = 30_000;
+pub(super) const SMALL: u64 = 1_500;
+pub(super) const LARGE: u64 = 30_000;
 
 /// Unfinished rows start with fewer, so that their cost does not hide a scan of the finished ones.
 const FEW: u64 = 300;
@@ -64,7 +63,7 @@ const DELAYED: &str =
     SELECT 'delayed-' || n, 'billing', 'orders', '{}', '', {later}, 'key-' || n";
 
 /// A database whose reads can be counted.
-trait Metered: TestDatabase {
+pub(super) trait Metered: TestDatabase {
     /// Converts text to the type of a dead letter's key.
     const TO_BYTES: &str = "";
 
@@ -201,8 +200,19 @@ impl Metered for Sqlite {
     }
 }
 
-/// Adds the rows with the numbers after `from`, up to `to`, for each of these inserts.
+/// Like [`insert`], and then updates the statistics.
 async fn fill<Db: Metered>(sandbox: &Sandbox<Db>, inserts: &[&str], from: u64, to: u64) {
+    insert(sandbox, inserts, from, to).await;
+    sandbox.run(Db::ANALYZE).await;
+}
+
+/// Adds the rows with the numbers after `from`, up to `to`, for each of these inserts.
+pub(super) async fn insert<Db: Metered>(
+    sandbox: &Sandbox<Db>,
+    inserts: &[&str],
+    from: u64,
+    to: u64,
+) {
     // Numbers of equal length sort as text in the order of their rows.
     const BASE: u64 = 1_000_000;
     let digits = Vec::from_iter((0..100).map(|it| format!("SELECT {it} AS d"))).join(" UNION ALL ");
@@ -229,11 +239,10 @@ async fn fill<Db: Metered>(sandbox: &Sandbox<Db>, inserts: &[&str], from: u64, t
         }
         sandbox.run(&sql).await;
     }
-    sandbox.run(Db::ANALYZE).await;
 }
 
 /// A handler whose consumer is named at run time.
-struct Named<Db>(HandlerSpec, std::marker::PhantomData<fn() -> Db>);
+pub(super) struct Named<Db>(pub(super) HandlerSpec, std::marker::PhantomData<fn() -> Db>);
 
 impl<Db: TestDatabase> Handler for Named<Db> {
     type Db = Db;
@@ -254,7 +263,7 @@ impl<Db: TestDatabase> Handler for Named<Db> {
 }
 
 /// Returns a handler that takes the messages whose type is its consumer's name.
-fn named<Db>(consumer: &'static str) -> Named<Db> {
+pub(super) fn named<Db>(consumer: &'static str) -> Named<Db> {
     let mut spec = HandlerSpec::new(consumer, consumer);
     spec.on = vec![consumer].leak();
     Named(spec, std::marker::PhantomData)
@@ -265,7 +274,7 @@ fn quiet<Db: Metered>(sandbox: &Sandbox<Db>, pool: Pool<Db>) -> InboxBuilder<Db>
     without_periodic_work(sandbox.inbox_on(pool).register(named::<Db>("billing")))
 }
 
-fn without_periodic_work<Db: Metered>(inbox: InboxBuilder<Db>) -> InboxBuilder<Db> {
+pub(super) fn without_periodic_work<Db: Metered>(inbox: InboxBuilder<Db>) -> InboxBuilder<Db> {
     inbox
         .poll_interval(HOUR)
         .report_interval(None)
@@ -350,78 +359,12 @@ async fn counting_reads<Db: Metered>(sandbox: &Sandbox<Db>) -> i64 {
 }
 
 #[track_caller]
-fn assert_flat<Db: Metered>(what: &str, small: i64, large: i64) {
+pub(super) fn assert_flat<Db: Metered>(what: &str, small: i64, large: i64) {
     println!("{what}: {small} and {large} reads");
     assert!(
         small > 0 && large < small * 3 / 2 + Db::SLACK,
         "{what}: {small} reads grew to {large}"
     );
-}
-
-/// Returns the pages that 20 more messages of one key read, after `finished` others while a snapshot is open.
-async fn pages_beside_a_snapshot(finished: u64, is_analyzed: bool) -> i64 {
-    let sandbox = Postgres::fresh(2).await;
-    // Either way the statistics are stale: the planner knows only an empty table, or only waiting rows.
-    let stale = "ALTER TABLE inbox_messages SET (autovacuum_enabled = off); ANALYZE inbox_messages";
-    sandbox.run(stale).await;
-    let mut snapshot = sandbox.lazy_pool(1).acquire().await.unwrap().detach();
-    snapshot
-        .execute("SET application_name = snapshot; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        .await
-        .unwrap();
-    // The start of an inbox reads the other indexes from their beginnings, so these rows leave no entry in them.
-    let insert = format!(
-        "INSERT INTO inbox_messages (message_id, consumer_name, source, headers, payload, status, ordering_key, is_retry)
-         SELECT n, 'billing', 'orders', '', '', 'waiting', 'key', 0 FROM generate_series(1, {finished}) AS n"
-    );
-    sandbox.run(&insert).await;
-    if is_analyzed {
-        sandbox.run("ANALYZE inbox_messages").await;
-    }
-    for change in ["status = 'processing'", "status = 'done', done_at = now()"] {
-        sandbox
-            .run(&format!("UPDATE inbox_messages SET {change}"))
-            .await;
-    }
-
-    let pages = Postgres::reads(&sandbox, async |pool| {
-        let mut handler = named::<Postgres>("billing");
-        handler.0 = handler
-            .0
-            .mode(Mode::Stored)
-            .order_by(const { &Place::header("key") });
-        let running = without_periodic_work(sandbox.inbox_on(pool).register(handler))
-            .start()
-            .await;
-        for n in 1..=20 {
-            sandbox
-                .deliver(
-                    order(&format!("m-{n}"))
-                        .message_type("billing")
-                        .header("key", "key"),
-                )
-                .await;
-            sandbox.until_count(n, "inbox_processed_messages").await;
-        }
-        running.stop().await;
-    })
-    .await;
-    assert_eq!(
-        sandbox
-            .count("inbox_messages WHERE ordering_key IS DISTINCT FROM 'key'")
-            .await,
-        0
-    );
-    pages
-}
-
-#[tokio::test]
-async fn a_key_with_a_long_history_reads_no_more_beside_an_old_snapshot() {
-    for is_analyzed in [false, true] {
-        let small = pages_beside_a_snapshot(SMALL, is_analyzed).await;
-        let large = pages_beside_a_snapshot(LARGE, is_analyzed).await;
-        assert_flat::<Postgres>("messages with a key", small, large);
-    }
 }
 
 /// Delivers ten new messages with the id `nil`, half of them as redeliveries.
