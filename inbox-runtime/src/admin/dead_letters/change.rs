@@ -109,21 +109,22 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         };
         if keys.is_empty() {
             self.admin.begin(session).await?;
-        } else if !self.claim(session, entries, keys, rerun.as_deref()).await? {
+        } else if !self
+            .claim(session, entries, keys.clone(), rerun.as_deref())
+            .await?
+        {
             return Ok(ReplayOutcome::Duplicate);
         }
         // All dead letters are locked before the order lock.
-        let mut all_locked = Vec::new();
-        for entry in entries {
-            let locked = lock(session, entry, entries).await?;
+        let all_locked = lock(session, entries).await?;
+        for (entry, locked) in entries.iter().zip(&all_locked) {
             if locked.discarded_at.is_some() {
                 return Err(AdminError::DeadLetterNotFound { id: entry.id.0 });
             }
             // A copy or a replay has reopened it with another reason, so the wrong claim is held, or none.
-            if key_to_hold(&locked, force) != key_to_hold(entry, force) {
+            if key_to_hold(locked, force) != key_to_hold(entry, force) {
                 return Err(AdminError::busy(&subject(entry.id.0), None));
             }
-            all_locked.push(locked);
         }
         // Storing takes no claim, so only this keeps a copy from getting a dead letter after the facts are read.
         if let Some(consumer) = entries.first().and_then(|it| it.consumer.as_deref()) {
@@ -131,6 +132,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         }
         let (by, statements) = (self.admin.role.name(), self.admin.statements());
         let without_traces = session.messages().without_traces(&all_locked).await?;
+        let mut replays = Vec::new();
         for entry in &all_locked {
             let held = key_to_hold(entry, force);
             let has_new_claim = held.is_some() && !session.holds_committed_claim();
@@ -152,14 +154,21 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
                 Decision::AlreadyQueued => return Ok(ReplayOutcome::AlreadyQueued),
                 Decision::Refuse(why) => return Err(refuse(entry, &facts, why)),
             };
-            if let Some(key) = key.filter(|_| !is_alone) {
-                session.dead_letters().supersede_discarded(key).await?;
-            }
-            queue(session, entry, key, rerun.as_deref(), by).await?;
-            if let Some(key) = held {
-                session.withdraw_claim(key).await?;
-            }
+            replays.push(Replay {
+                entry,
+                key,
+                rerun,
+                is_alone,
+            });
         }
+        session
+            .dead_letters()
+            .mark_replayed(&all_locked, by)
+            .await?;
+        if !queue(session, &replays).await? {
+            return Err(AdminError::busy(&subject_of(entries), None));
+        }
+        session.withdraw_claims(&keys).await?;
         commit(session, &subject_of(entries)).await?;
         log(entries, by, "a dead letter was queued for replay");
         Ok(ReplayOutcome::Queued)
@@ -185,20 +194,22 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         if let Some((id, waiting)) = session.messages().queued_replay(entries).await? {
             return Err(AdminError::ReplayQueued { id, waiting });
         }
+        let without_traces = session.messages().without_traces(entries).await?;
+        let mut to_reset = Vec::new();
         for entry in entries {
-            let id = entry.id.0;
             // Another open dead letter with this id still needs the attempt count to block its message.
+            let (id, letters) = (entry.id.0, session.dead_letters());
             if let Some(key) = key_of(entry)
-                && session
-                    .dead_letters()
-                    .other_blocking(key, id)
-                    .await?
-                    .is_none()
+                && (without_traces.contains(&id)
+                    || letters.other_blocking(key, id).await?.is_none())
             {
-                session.dead_letters().reset_attempts(key).await?;
+                to_reset.push(key);
             }
-            // A failed replay may have reopened the dead letter, which is then the only copy of the message.
-            let locked = lock(session, entry, entries).await?;
+        }
+        session.dead_letters().reset_attempts(&to_reset).await?;
+        // A failed replay may have reopened a dead letter, which is then the only copy of the message.
+        for (entry, locked) in entries.iter().zip(lock(session, entries).await?) {
+            let id = entry.id.0;
             record.check_exists(&locked)?;
             if has_changed(entry, &locked) {
                 return Err(AdminError::Changed { id });
@@ -214,11 +225,11 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         if let Some(key) = keys.first() {
             session.messages().lock_order(key.consumer).await?;
         }
-        for key in keys {
+        for &key in &keys {
             session.messages().remove_dead(key).await?;
-            if is_claimed {
-                session.withdraw_claim(key).await?;
-            }
+        }
+        if is_claimed {
+            session.withdraw_claims(&keys).await?;
         }
         commit(session, &subject_of(entries)).await?;
         log(
@@ -336,47 +347,73 @@ pub(super) fn can_join(group: &[DeadLetterEntry], entry: &DeadLetterEntry) -> bo
         })
 }
 
-/// Locks one of `entries`. A group was formed from a list, so it fails if the dead letter has changed since.
+/// Locks all of `entries`. A group was formed from a list, so it fails if a dead letter has changed since.
 async fn lock<Db: InboxDatabase>(
     session: &mut Session<Db>,
-    entry: &DeadLetterEntry,
     entries: &[DeadLetterEntry],
-) -> Result<DeadLetterEntry, AdminError> {
-    let id = entry.id.0;
-    match session.dead_letters().lock(id).await? {
-        None => Err(AdminError::DeadLetterNotFound { id }),
-        Some(locked) if entries.len() > 1 && locked != *entry => Err(AdminError::Changed { id }),
-        Some(locked) => Ok(locked),
+) -> Result<Vec<DeadLetterEntry>, AdminError> {
+    let all_locked = session.dead_letters().lock(entries).await?;
+    for (at, entry) in entries.iter().enumerate() {
+        let id = entry.id.0;
+        match all_locked.get(at).filter(|locked| locked.id == entry.id) {
+            None => return Err(AdminError::DeadLetterNotFound { id }),
+            Some(locked) if entries.len() > 1 && locked != entry => {
+                return Err(AdminError::Changed { id });
+            }
+            Some(_) => {}
+        }
     }
+    Ok(all_locked)
 }
 
-/// Queues the message of a locked dead letter, and closes that. Without a key, the message gets its id when it runs.
+/// A locked dead letter that may be queued.
+struct Replay<'a> {
+    entry: &'a DeadLetterEntry,
+    /// Without a key, the message gets its id when it runs.
+    key: Option<ClaimKey<'a>>,
+    rerun: Option<String>,
+    /// Whether it is known that no other dead letter has its id.
+    is_alone: bool,
+}
+
+/// Queues the messages of dead letters that were marked as replayed, in order.
+///
+/// Returns `false` if one has got a row since the facts were read, which can happen because storing takes no claim.
 async fn queue<Db: InboxDatabase>(
     session: &mut Session<Db>,
-    entry: &DeadLetterEntry,
-    key: Option<ClaimKey<'_>>,
-    rerun: Option<&str>,
-    by: &str,
-) -> Result<(), AdminError> {
-    let id = entry.id.0;
-    session.dead_letters().mark_replayed(id, by).await?;
-    let Some(key) = key else {
-        session.messages().queue_unidentified(entry).await?;
-        // A stored message has left a dead row under the old id.
-        if let Some(old) = ClaimKey::of_dead_letter(entry) {
-            session.messages().remove_dead(old).await?;
+    replays: &[Replay<'_>],
+) -> sqlx::Result<bool> {
+    for run in replays.chunk_by(|one, next| one.key.is_some() && next.key.is_some()) {
+        let mut letters = Vec::new();
+        for replay in run {
+            let Some(key) = replay.key else {
+                session.messages().queue_unidentified(replay.entry).await?;
+                // A stored message has left a dead row under the old id.
+                if let Some(old) = ClaimKey::of_dead_letter(replay.entry) {
+                    session.messages().remove_dead(old).await?;
+                }
+                continue;
+            };
+            if !replay.is_alone {
+                session.dead_letters().supersede_discarded(key).await?;
+            }
+            letters.push((replay.entry, key));
         }
-        return Ok(());
-    };
-    session.dead_letters().reset_attempts(key).await?;
-    // Storing a message takes no claim, so one may have got the row since the facts were read.
-    if !session.messages().queue_dead_letter(entry, key).await? {
-        return Err(AdminError::busy(&subject(id), None));
+        let keys = Vec::from_iter(letters.iter().map(|(_, key)| *key));
+        session.dead_letters().reset_attempts(&keys).await?;
+        if !session.messages().queue_dead_letters(&letters).await? {
+            return Ok(false);
+        }
     }
-    if let Some(name) = rerun {
-        session.messages().set_rerun(id, key, name).await?;
+    for replay in replays {
+        if let (Some(key), Some(name)) = (replay.key, &replay.rerun) {
+            session
+                .messages()
+                .set_rerun(replay.entry.id.0, key, name)
+                .await?;
+        }
     }
-    Ok(())
+    Ok(true)
 }
 
 pub(super) fn subject(id: i64) -> String {

@@ -6,9 +6,10 @@ use inbox_core::__internal::{StoredId, stored_id};
 
 use super::blocked::BlockedKey;
 use crate::db::database::Storing;
-use crate::db::driver::query::Query;
-use crate::db::tables::claim::{BY_KEY, ClaimKey};
+use crate::db::driver::query::{Query, all_rows, one_by_one};
+use crate::db::tables::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::stored::CONTENT;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::letter_status::IS_OPEN_LETTER;
@@ -37,10 +38,43 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(is_skipped)
     }
 
-    /// Copies a dead letter's message into this table, due now. Returns `false` if its id has an unfinished row.
+    /// Copies the messages of dead letters into this table in order, due now. Returns `false` if an id has an
+    /// unfinished row, in which case the transaction must be rolled back.
     ///
     /// The caller must hold the consumer's [order lock](Self::lock_order).
-    pub(crate) async fn queue_dead_letter(
+    pub(crate) async fn queue_dead_letters(
+        &mut self,
+        letters: &[(&DeadLetterEntry, ClaimKey<'_>)],
+    ) -> sqlx::Result<bool> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let has_row = |(_, key): &(_, ClaimKey<'_>)| {
+            format!("SELECT id FROM {table} WHERE {}", key.condition::<Db>())
+        };
+        let selects = Vec::from_iter(letters.iter().map(has_row)).join("; ");
+        if !letters.is_empty() && !all_rows::<Db>(self.conn, selects).await?.is_empty() {
+            for &(entry, key) in letters {
+                if !self.queue_dead_letter(entry, key).await? {
+                    return Ok(false);
+                }
+            }
+            return Ok(true);
+        }
+        // Without rows to replace, the messages need not leave the server.
+        let from = &Db::table_names(self.statements).dead_letters;
+        let or_nothing = Db::on_conflict(table, KEY_COLUMNS, &[("is_retry", "1")], "FALSE");
+        let copy = |(entry, _): &(&DeadLetterEntry, _)| {
+            format!(
+                "INSERT INTO {table} ({KEY_COLUMNS}, {CONTENT}, created_at, next_attempt_at) \
+             SELECT {KEY_COLUMNS}, {CONTENT}, created_at, {now} FROM {from} WHERE id = {} {or_nothing}",
+                entry.id.0
+            )
+        };
+        let copied = one_by_one::<Db>(self.conn, Vec::from_iter(letters.iter().map(copy))).await;
+        Ok(copied.map_err(Db::explain_sequence_error)? == letters.len())
+    }
+
+    /// Queues one dead letter, and replaces its ended row if it has one.
+    async fn queue_dead_letter(
         &mut self,
         entry: &DeadLetterEntry,
         key: ClaimKey<'_>,

@@ -468,6 +468,18 @@ pub(in crate::db) async fn changed<Db: Driver>(
     results.error.map_or(Ok(rows), Err)
 }
 
+/// Runs single-row statements in one round trip, and returns the number of affected rows. Given a list of keys instead,
+/// MariaDB scans a small table, and a DELETE or a snapshot UPDATE then waits for other transactions' rows.
+pub(in crate::db) async fn one_by_one<Db: Driver>(
+    conn: &mut Db::Connection,
+    statements: Vec<String>,
+) -> sqlx::Result<usize> {
+    if statements.is_empty() {
+        return Ok(0);
+    }
+    changed::<Db>(conn, statements.join("; ")).await
+}
+
 /// Runs SQL without parameters, and returns its only row.
 pub(in crate::db) async fn one_row<Db: Driver>(
     conn: &mut Db::Connection,

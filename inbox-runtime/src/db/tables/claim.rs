@@ -8,7 +8,7 @@ use inbox_core::__internal::{PayloadHash, StoredId};
 
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, time_literal};
-use crate::db::driver::query::{Driver, Query, Row};
+use crate::db::driver::query::{Driver, Query, Row, one_by_one};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::from_micros;
 use crate::db::values::content::{Content, Difference};
@@ -21,6 +21,8 @@ pub(in crate::db) const KEY_COLUMNS: &str = "message_id, consumer_name";
 
 /// The condition for the key that [`ClaimKey::query`] binds.
 pub(in crate::db) const BY_KEY: &str = "message_id = $1 AND consumer_name = $2";
+
+const NOT_DELETED: &str = "the claim could not be deleted; check the table for a trigger";
 
 /// The outcomes of claims made right after another transaction ended. An error here does not affect that transaction.
 pub(crate) type NextClaimed = Option<sqlx::Result<Vec<ClaimOutcome>>>;
@@ -83,8 +85,36 @@ pub(crate) async fn withdraw<Db: Dialect>(
             return Ok(());
         }
     }
-    let text = "the claim could not be deleted; check the table for a trigger";
-    Err(sqlx::Error::Protocol(text.to_owned()))
+    Err(sqlx::Error::Protocol(NOT_DELETED.to_owned()))
+}
+
+/// Like [`withdraw`], for several claims. Those that can only be in one table share a round trip.
+pub(crate) async fn withdraw_all<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    keys: &[ClaimKey<'_>],
+) -> sqlx::Result<()> {
+    let (tables, mut deletes) = (Db::table_names(statements), Vec::new());
+    for &key in keys {
+        if Db::HAS_PARTITIONS && key.has_created_at() {
+            withdraw::<Db>(conn, statements, key).await?;
+            continue;
+        }
+        let in_shard = in_shard(tables, &Db::text_literal(key.message_id.encoded()));
+        let (table, has_key) = (&tables.processed, key.condition::<Db>());
+        deletes.push(format!("DELETE FROM {table} WHERE {has_key}{in_shard}"));
+    }
+    let count = deletes.len();
+    if one_by_one::<Db>(conn, deletes).await? != count {
+        return Err(sqlx::Error::Protocol(NOT_DELETED.to_owned()));
+    }
+    Ok(())
+}
+
+/// Returns the condition that leads Citus to the shard of the claim with this `id`, if claims are distributed.
+fn in_shard(tables: &TableNames, id: &str) -> String {
+    let condition = |tenant| format!(" AND tenant = {tenant}({id})");
+    tables.tenant.as_ref().map(condition).unwrap_or_default()
 }
 
 /// Reads a won claim from a row that starts with the columns attempts, starts, is dead and is parked.
@@ -143,10 +173,7 @@ impl<'a> ClaimKey<'a> {
         self,
         tables: &TableNames,
     ) -> impl Iterator<Item = (&str, String)> + use<'_, Db> {
-        let by_key = match &tables.tenant {
-            Some(tenant) => format!("{BY_KEY} AND tenant = {tenant}($1)"),
-            None => BY_KEY.to_owned(),
-        };
+        let by_key = format!("{BY_KEY}{}", in_shard(tables, "$1"));
         let partitioned = self.created_at.filter(|_| Db::HAS_PARTITIONS).map(|time| {
             let time = time_literal::<Db>(time);
             (
@@ -170,6 +197,12 @@ impl<'a> ClaimKey<'a> {
             message_id: entry.valid_id.as_ref()?.stored(),
             created_at: entry.created_at,
         })
+    }
+
+    /// Returns [`BY_KEY`] with literals, for a statement that shares its round trip.
+    pub(in crate::db) fn condition<Db: Dialect>(self) -> String {
+        let [id, consumer] = [self.message_id.encoded(), self.consumer].map(Db::text_literal);
+        format!("message_id = {id} AND consumer_name = {consumer}")
     }
 
     /// Builds a query with the message id as `$1` and the consumer as `$2`.

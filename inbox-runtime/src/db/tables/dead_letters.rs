@@ -10,7 +10,7 @@ use super::claim::{BY_KEY, ClaimKey};
 use super::erase::IS_NOT_ERASED;
 use super::filter::{DeadLetterState, Filter};
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id, list};
-use crate::db::driver::query::{Query, Row, all_rows};
+use crate::db::driver::query::{Query, Row, all_rows, one_by_one};
 use crate::db::driver::time::microseconds;
 use crate::db::values::content::{Content, Difference};
 use crate::db::values::dead_letter::{
@@ -359,12 +359,27 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
 
     /// Returns an entry without its message.
     pub(crate) async fn find(self, id: i64) -> sqlx::Result<Option<DeadLetterEntry>> {
-        self.select(id, "").await
+        let (columns, table) = (columns::<Db>(), self.table);
+        let select = Query::<Db>::new(format!("SELECT {columns} FROM {table} WHERE id = $1"));
+        let row = select.integer(id).optional(self.conn).await?;
+        row.as_ref().map(entry).transpose()
     }
 
-    /// Like [`find`](Self::find), and locks the entry until the transaction ends.
-    pub(crate) async fn lock(self, id: i64) -> sqlx::Result<Option<DeadLetterEntry>> {
-        self.select(id, Db::FOR_UPDATE).await
+    /// Reads those of these entries again that still exist, and locks them in order until the transaction ends.
+    pub(crate) async fn lock(
+        self,
+        entries: &[DeadLetterEntry],
+    ) -> sqlx::Result<Vec<DeadLetterEntry>> {
+        let (columns, table, lock) = (columns::<Db>(), self.table, Db::FOR_UPDATE);
+        let select = |it: &DeadLetterEntry| {
+            format!(
+                "SELECT {columns} FROM {table} WHERE id = {} {lock}",
+                it.id.0
+            )
+        };
+        let selects = Vec::from_iter(entries.iter().map(select)).join("; ");
+        let rows = all_rows::<Db>(self.conn, selects).await?;
+        rows.iter().map(entry).collect()
     }
 
     /// Returns an open entry other than `id` that blocks the message with this key.
@@ -381,15 +396,23 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         row.map(|row| row.integer(0)).transpose()
     }
 
-    /// Records that `by` has replayed an entry now.
-    pub(crate) async fn mark_replayed(self, id: i64, by: &str) -> sqlx::Result<()> {
-        let update = Query::<Db>::new(format!(
-            "UPDATE {} SET status = 'replayed', replayed_at = {}, replayed_by = $2, replays = replays + 1 \
-             WHERE id = $1",
-            self.table,
-            Db::CURRENT_TIME
-        ));
-        check_written(update.integer(id).text(by).execute(self.conn).await?)
+    /// Records that `by` has replayed these entries now.
+    pub(crate) async fn mark_replayed(
+        self,
+        entries: &[DeadLetterEntry],
+        by: &str,
+    ) -> sqlx::Result<()> {
+        let (table, now, by) = (self.table, Db::CURRENT_TIME, Db::text_literal(by));
+        let update = |it: &DeadLetterEntry| {
+            format!(
+                "UPDATE {table} SET status = 'replayed', replayed_at = {now}, replayed_by = {by}, replays = replays + 1 \
+             WHERE id = {}",
+                it.id.0
+            )
+        };
+        let written =
+            one_by_one::<Db>(self.conn, Vec::from_iter(entries.iter().map(update))).await?;
+        check_written((written == entries.len()).into())
     }
 
     /// Reopens an entry whose replay has not run. Returns `false` if the entry was discarded or erased.
@@ -403,23 +426,19 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         Ok(update.integer(id).execute(self.conn).await? > 0)
     }
 
-    /// Resets the attempt count of a dead letter's message.
-    pub(crate) async fn reset_attempts(self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
-        attempts::forget::<Db>(self.conn, self.statements, key).await
+    /// Resets the attempt counts of the messages of dead letters.
+    pub(crate) async fn reset_attempts(self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
+        let attempts = &Db::table_names(self.statements).attempts;
+        let delete =
+            |key: &ClaimKey<'_>| format!("DELETE FROM {attempts} WHERE {}", key.condition::<Db>());
+        let deletes = Vec::from_iter(keys.iter().map(delete));
+        one_by_one::<Db>(self.conn, deletes).await.map(drop)
     }
 
     /// Deletes an entry and returns whether there was one.
     pub(crate) async fn remove(self, id: i64) -> sqlx::Result<bool> {
         let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
         Ok(delete.integer(id).execute(self.conn).await? > 0)
-    }
-
-    async fn select(self, id: i64, locking: &str) -> sqlx::Result<Option<DeadLetterEntry>> {
-        let (columns, table) = (columns::<Db>(), self.table);
-        let select = format!("SELECT {columns} FROM {table} WHERE id = $1 {locking}");
-        let select = Query::<Db>::new(select).integer(id);
-        let row = select.optional(self.conn).await?;
-        row.as_ref().map(entry).transpose()
     }
 
     /// Builds a query for the entries that match `filter`. `select` gets the text that follows FROM.

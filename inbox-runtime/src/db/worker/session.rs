@@ -498,6 +498,15 @@ impl<Db: InboxDatabase> Session<Db> {
         claim::withdraw::<Db>(conn, statements, key).await
     }
 
+    /// Like [`withdraw_claim`](Self::withdraw_claim), for the claims of a group.
+    pub(crate) async fn withdraw_claims(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
+        if self.holds_committed_claim {
+            return Ok(());
+        }
+        let (conn, statements) = self.backend.parts();
+        claim::withdraw_all::<Db>(conn, statements, keys).await
+    }
+
     /// Counts a failure in the open transaction, and returns the number of attempts used. With `ends_start`, the
     /// failure replaces a recorded start.
     pub async fn record_failure(

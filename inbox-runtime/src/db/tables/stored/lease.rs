@@ -14,7 +14,7 @@ use super::subscriptions::Subscriptions;
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::{Dialect, has_id, id_list, list};
 use crate::db::driver::lock::lock;
-use crate::db::driver::query::{Query, Row, run};
+use crate::db::driver::query::{Query, Row, one_by_one, run};
 use crate::db::tables::position::Position;
 use crate::db::values::content::Received;
 use crate::db::values::failure_text::FailureText;
@@ -191,7 +191,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                 ("token", &lease.to_string()),
             ])
         }));
-        Ok(self.one_by_one(&updates).await? == leases.len())
+        Ok(one_by_one::<Db>(self.conn, updates).await? == leases.len())
     }
 }
 
@@ -280,7 +280,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             .await?;
         let delete = |id| format!("DELETE FROM {} WHERE {}", self.table, has_id([id]));
         let deletes = Vec::from_iter(unlocked.into_iter().map(delete));
-        self.one_by_one(&deletes).await.map(drop)
+        one_by_one::<Db>(self.conn, deletes).await.map(drop)
     }
 
     /// Releases up to 1,000 expired leases of any consumer, and returns their number. The messages return to their

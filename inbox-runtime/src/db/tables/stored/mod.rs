@@ -29,4 +29,4 @@ pub(crate) use park::{Delay, WaitingMessage};
 pub(crate) use receipt::{StoreOutcome, StoredCopy};
 pub(crate) use rows::StoredRows;
 pub(crate) use subscriptions::Subscriptions;
-pub(in crate::db) use unidentified::IS_REPLAY_OF_LETTER;
+pub(in crate::db) use unidentified::{CONTENT, IS_REPLAY_OF_LETTER};

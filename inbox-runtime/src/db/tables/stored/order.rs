@@ -22,7 +22,7 @@ use super::rows::StoredRows;
 use crate::db::database::Storing;
 use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::lock::lock;
-use crate::db::driver::query::{Query, Row};
+use crate::db::driver::query::{Query, Row, one_by_one};
 use crate::db::tables::position::Position;
 use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Stopped, Waiting};
 use crate::db::values::status::{IS_NOT_OVER, IS_OVER, MessageStatus};
@@ -171,8 +171,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let demote = |id| {
             format!("UPDATE {table} SET status = {Waiting} WHERE id = {id} AND status = {Pending}")
         };
-        self.one_by_one(&Vec::from_iter(heads.iter().map(demote)))
-            .await?;
+        one_by_one::<Db>(self.conn, Vec::from_iter(heads.iter().map(demote))).await?;
         let first = Db::first_rows(self, consumer, &keys).await?;
         if !self.advance(&first, Position::START).await? {
             let heads = has_id(with_status(&first, Waiting));

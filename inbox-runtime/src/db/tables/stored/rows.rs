@@ -37,15 +37,6 @@ impl<'c, Db: Dialect> StoredRows<'c, Db> {
         changed::<Db>(self.conn, update).await
     }
 
-    /// Runs single-row statements in one round trip. Given a list of ids instead, MariaDB scans a small table, and a
-    /// DELETE or a snapshot UPDATE then waits for other transactions' rows.
-    pub(super) async fn one_by_one(&mut self, statements: &[String]) -> sqlx::Result<usize> {
-        if statements.is_empty() {
-            return Ok(0);
-        }
-        changed::<Db>(self.conn, statements.join("; ")).await
-    }
-
     /// Narrows a condition to the rows that no other session has locked, so that one row never delays the rest.
     pub(super) async fn unlocked(&mut self, condition: &str) -> sqlx::Result<String> {
         let selection = format!("{condition} {}", Db::SKIP_LOCKED);

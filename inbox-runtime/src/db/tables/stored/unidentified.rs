@@ -21,7 +21,7 @@ use crate::db::values::failure_text::FailureText;
 use crate::db::values::unidentified::{Origin, Recipients};
 
 /// The columns that hold a message, both here and in the dead letters.
-const CONTENT: &str = "source, message_type, headers, payload, caused_by";
+pub(in crate::db) const CONTENT: &str = "source, message_type, headers, payload, caused_by";
 
 /// The other columns that every insert sets.
 const NEW_ROW: &str =
