@@ -405,8 +405,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         let (table, now, by) = (self.table, Db::CURRENT_TIME, Db::text_literal(by));
         let update = |it: &DeadLetterEntry| {
             format!(
-                "UPDATE {table} SET status = 'replayed', replayed_at = {now}, replayed_by = {by}, replays = replays + 1 \
-             WHERE id = {}",
+                "UPDATE {table} SET status = 'replayed', replayed_at = {now}, replayed_by = {by}, \
+                 replays = replays + 1 WHERE id = {}",
                 it.id.0
             )
         };

@@ -1003,8 +1003,9 @@ on_each_database_tiered!(
         let failed = Vec::from_iter(report.errors.iter().map(|(id, _)| i64::from(*id)));
         // Conflicts are tried again at the end.
         assert_eq!(failed, [all[90], other, all[50]], "{report:?}");
-        let copies = "(SELECT queued.id, letter.id AS letter FROM inbox_messages AS queued JOIN inbox_dead_letters AS letter
-            ON letter.message_id = queued.message_id AND letter.payload = queued.payload
+        let copies = "(SELECT queued.id, letter.id AS letter FROM inbox_messages AS queued
+            JOIN inbox_dead_letters AS letter ON letter.message_id = queued.message_id
+                AND letter.payload = queued.payload
                 AND letter.headers = queued.headers AND letter.source = queued.source)";
         assert_eq!(sandbox.count(&format!("{copies} AS copies")).await, 157);
         let overtaken =

@@ -95,8 +95,8 @@ async fn a_key_with_a_long_history_reads_no_more_beside_an_old_snapshot() {
     }
 }
 
-/// InnoDB cannot skip old index entries. A plain scan passes hundreds with each page, but a locking one reads the row of
-/// each.
+/// InnoDB cannot skip old index entries. A plain scan passes hundreds with each page, but a locking one reads the
+/// row of each.
 #[tokio::test]
 async fn leases_on_mysql_do_not_read_the_finished_rows_beside_an_old_snapshot() {
     let pages = pages_beside_a_snapshot::<MySql>(LARGE, true).await;
