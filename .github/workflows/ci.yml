@@ -23,7 +23,7 @@ jobs:
     runs-on: ubuntu-latest
     # The tests run on Debian's builds of the servers. --init reaps the servers that the tests kill.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init --shm-size=1g
     timeout-minutes: 90
     strategy:
@@ -39,6 +39,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ strategy.job-index }}
@@ -70,7 +76,7 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init --shm-size=1g
     timeout-minutes: 90
     strategy:

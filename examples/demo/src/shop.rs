@@ -101,7 +101,7 @@ pub(crate) fn service(
 pub(crate) async fn place_orders(broker: &MemoryBroker) {
     // An earlier run may have used the same database.
     let run = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    for number in 1_u64.. {
+    for number in 1..u64::MAX {
         let is_refund = number % 500 == 20;
         let cents = fastrand::i64(500..20_000);
         let order = json!({

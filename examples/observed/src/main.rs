@@ -122,7 +122,7 @@ async fn main() -> Result<(), BoxError> {
         .build()
         .await?;
     tokio::spawn(async move {
-        for number in 1.. {
+        for number in 1..u64::MAX {
             send_order(&broker, number);
             tokio::time::sleep(Duration::from_secs(1)).await;
             broker.clear_log();

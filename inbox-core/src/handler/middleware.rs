@@ -165,7 +165,6 @@ impl<'a, Db: Database> HandlerCall<'a, Db> {
     }
 
     /// Returns all the messages in arrival order, for example to write an audit row for each.
-    #[must_use]
     pub fn messages(&self) -> impl ExactSizeIterator<Item = Incoming<'a>> + use<'a, Db> {
         self.messages.iter().copied()
     }

@@ -160,7 +160,6 @@ pub(crate) trait Storage:
 
     /// Fails with [`sqlx::Error::Configuration`] if it detects a transaction pooler that is not expected, or that does
     /// not support the pool's statement cache. It must precede any cached statement.
-    #[must_use]
     fn check_pooler(
         _pool: &Pool<Self>,
         _is_expected: bool,

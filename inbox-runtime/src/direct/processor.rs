@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use inbox_core::__internal::HandlerSpec;
 use inbox_core::__private::ProcessOne;
 use inbox_core::Envelope;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument as _;
@@ -154,7 +154,7 @@ impl<Db: InboxDatabase> Shared<Db> {
                     let reason = error.text().to_owned();
                     return Err(ProcessError::Untransformed { reason });
                 }
-                None => smallvec![Target::unrouted(Invalid::Untransformed(error))],
+                None => SmallVec::inline([Target::unrouted(Invalid::Untransformed(error))]),
             },
         };
         let mut call = Call {

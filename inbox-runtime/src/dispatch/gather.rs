@@ -28,7 +28,7 @@ pub(super) enum Work<Db: InboxDatabase> {
 pub(super) struct JobGroup<Db: InboxDatabase> {
     pub(super) subscriber: Arc<Subscriber<Db>>,
     /// At least one, in order of arrival.
-    pub(super) entries: SmallVec<[Entry<Db>; 1]>,
+    pub(super) entries: SmallVec<Entry<Db>, 1>,
     limit: usize,
     /// Whether all the jobs are fresh.
     pub(super) is_fresh: bool,
@@ -79,7 +79,7 @@ pub(super) fn gather<Db: InboxDatabase>(
     let mut group = JobGroup {
         is_fresh: job.is_fresh(),
         limit: limit(dispatcher, &subscriber, &job),
-        entries: SmallVec::from_buf([enter(dispatcher, &subscriber, id, job)?]),
+        entries: SmallVec::inline([enter(dispatcher, &subscriber, id, job)?]),
         subscriber,
         permit: None,
     };
@@ -172,7 +172,7 @@ impl<Db: InboxDatabase> JobGroup<Db> {
     }
 
     /// Returns the jobs, which are then no longer in flight.
-    pub(super) fn into_jobs(self) -> SmallVec<[Taken<Job<Db>>; 1]> {
+    pub(super) fn into_jobs(self) -> SmallVec<Taken<Job<Db>>, 1> {
         self.entries.into_iter().map(|entry| entry.job).collect()
     }
 

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use inbox_core::Envelope;
-use smallvec::smallvec;
+use smallvec::SmallVec;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dispatcher::Dispatcher;
@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Intake<Db> {
 
     /// Accepts a row whose headers are corrupted, which can only be dead-lettered.
     pub(crate) fn accept_unreadable(&self, received: Received, receipt: Receipt, problem: String) {
-        let targets = smallvec![Target::unrouted(Invalid::UnreadableRow(problem))];
+        let targets = SmallVec::inline([Target::unrouted(Invalid::UnreadableRow(problem))]);
         submit(&self.dispatcher, &self.route, received, receipt, targets);
     }
 }
@@ -88,7 +88,7 @@ fn enqueue<Db: InboxDatabase>(
 ) {
     let targets = match formatted {
         Ok(()) => route.targets(&received, receipt.row.as_deref()),
-        Err(error) => smallvec![Target::unrouted(Invalid::Untransformed(error))],
+        Err(error) => SmallVec::inline([Target::unrouted(Invalid::Untransformed(error))]),
     };
     if targets.is_empty() {
         let (cx, route) = (Arc::clone(&dispatcher.cx), Arc::clone(route));

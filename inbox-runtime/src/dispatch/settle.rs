@@ -252,7 +252,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 }
 
 /// Deliveries whose last job has ended. Closing a receipt consumes it, so each delivery is settled once.
-type Closed<Db> = SmallVec<[(Arc<Route<Db>>, Receipt, Disposition); 1]>;
+type Closed<Db> = SmallVec<(Arc<Route<Db>>, Receipt, Disposition), 1>;
 
 /// Acks and removes jobs whose outcomes are durable.
 async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
@@ -312,7 +312,7 @@ pub(super) async fn ack_ignored<Db: InboxDatabase>(
 ) {
     let id = received.envelope().id.as_deref().unwrap_or_default();
     cx.hook.reach(FailPoint::BeforeAck, id);
-    send_all(SmallVec::from_buf([(route, receipt, Disposition::Ack)])).await;
+    send_all(SmallVec::inline([(route, receipt, Disposition::Ack)])).await;
 }
 
 /// Makes one call for each run of deliveries from the same assignment.

@@ -23,7 +23,7 @@ use crate::db::{
 use crate::observe::FailPoint;
 
 /// One outcome for each member of a group.
-pub(super) type Outcomes = SmallVec<[Outcome; 1]>;
+pub(super) type Outcomes = SmallVec<Outcome, 1>;
 
 /// Tells whether the caller still wants a group to run, which may have waited long for its permit and its session.
 type MayStart<'a> = &'a (dyn Fn() -> bool + Sync);
@@ -31,7 +31,7 @@ type MayStart<'a> = &'a (dyn Fn() -> bool + Sync);
 pub(crate) struct Group<'a, Db: InboxDatabase> {
     pub(super) handler: &'a Registered<Db>,
     /// At least one, in order of arrival.
-    pub(super) members: SmallVec<[Member<'a>; 1]>,
+    pub(super) members: SmallVec<Member<'a>, 1>,
     /// Whether none of the messages has been tried before.
     pub(super) is_fresh: bool,
     pub(super) permit: Option<Permit>,
@@ -78,7 +78,7 @@ pub(crate) trait Lookahead: Send {
 /// The claims of a group, and the options of their transaction.
 pub(crate) struct GroupClaims<'a> {
     pub(super) begin: &'a Begin,
-    claims: SmallVec<[Claim<'a>; 1]>,
+    claims: SmallVec<Claim<'a>, 1>,
     fails_on_lock: bool,
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
     messages: impl Iterator<Item = ToClaim<'a>>,
     is_first_delivery: bool,
 ) -> GroupClaims<'a> {
-    let mut messages: SmallVec<[_; 4]> = messages.collect();
+    let mut messages: SmallVec<_, 4> = messages.collect();
     messages.sort_unstable_by_key(|it| it.key.message_id);
     let claim = |message: ToClaim<'a>| {
         let (key, content, row) = (message.key, message.content, message.row);
@@ -368,7 +368,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
 
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].
     pub(super) fn record_claims(&mut self, results: Vec<ClaimOutcome>) {
-        let mut members: SmallVec<[_; 4]> = self.members.iter_mut().collect();
+        let mut members: SmallVec<_, 4> = self.members.iter_mut().collect();
         members.sort_unstable_by_key(|member| member.id.stored());
         for (member, result) in members.into_iter().zip(results) {
             member.record_claim(result);

@@ -113,7 +113,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let mut next_round = tokio::time::Instant::now() + self.interval;
         self.report_startup(&handlers_ended).await;
         let reporting = async {
-            for round in 0_u64.. {
+            for round in 0..u64::MAX {
                 tokio::time::sleep_until(next_round).await;
                 let measures = round.is_multiple_of(REPORTS_PER_MEASUREMENT.into());
                 let mut reported = limited(self.write_report(Some(self.interval))).await;

@@ -29,7 +29,7 @@ pub(crate) enum Target<Db: InboxDatabase> {
 }
 
 /// The targets of one message. It has none only if its type is ignored.
-pub(crate) type Targets<Db> = SmallVec<[Target<Db>; 1]>;
+pub(crate) type Targets<Db> = SmallVec<Target<Db>, 1>;
 
 impl<Db: InboxDatabase> Target<Db> {
     pub(crate) fn unrouted(why: Invalid) -> Self {

@@ -54,13 +54,16 @@ static ARTIFACTS: LazyLock<Vec<Value>> = LazyLock::new(|| {
     json_lines(&output.stdout)
 });
 
+fn files_of(artifact: &Value) -> impl Iterator<Item = &str> {
+    let files = artifact["filenames"].as_array().into_iter().flatten();
+    files.filter_map(Value::as_str)
+}
+
 fn library(name: &str) -> &'static Path {
     let mut files: Vec<&str> = ARTIFACTS
         .iter()
         .filter(|artifact| artifact["target"]["name"] == name)
-        .filter_map(|artifact| artifact["filenames"].as_array())
-        .flatten()
-        .filter_map(Value::as_str)
+        .flat_map(files_of)
         .filter(|file| file.ends_with(".rmeta"))
         .collect();
     // Procedural macros can have several builds. The core's metadata contains the hash of the one that it uses.
@@ -97,8 +100,12 @@ fn clippy(name: &str, source: &str, edition: &str) -> Found {
     for name in ["inbox_core", "serde", "sqlx", "tracing"] {
         clippy.arg(format!("--extern={name}={}", library(name).display()));
     }
-    let folder = library("inbox_core").parent().expect("a folder");
-    clippy.arg(format!("-Ldependency={}", folder.display()));
+    // Cargo gives each build its own folder.
+    let files = ARTIFACTS.iter().flat_map(files_of);
+    let folders: BTreeSet<_> = files.filter_map(|file| Path::new(file).parent()).collect();
+    for folder in folders {
+        clippy.arg(format!("-Ldependency={}", folder.display()));
+    }
     let output = clippy.output().expect("clippy starts");
     let messages = json_lines(&output.stderr);
     assert!(output.status.success(), "edition {edition}: {messages:#?}");

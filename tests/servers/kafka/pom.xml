@@ -7,9 +7,9 @@
   <version>1</version>
   <packaging>pom</packaging>
   <properties>
-    <kafka.version>4.1.2</kafka.version>
-    <log4j.version>2.25.3</log4j.version>
-    <slf4j.version>2.0.17</slf4j.version>
+    <kafka.version>4.4.0</kafka.version>
+    <log4j.version>2.26.1</log4j.version>
+    <slf4j.version>2.0.20</slf4j.version>
   </properties>
   <dependencies>
     <!-- kafka.Kafka and kafka.tools.StorageTool, and with them controller, storage and coordinators. -->
@@ -41,7 +41,7 @@
         <plugin>
           <groupId>org.apache.maven.plugins</groupId>
           <artifactId>maven-dependency-plugin</artifactId>
-          <version>2.8</version>
+          <version>3.11.0</version>
         </plugin>
       </plugins>
     </pluginManagement>

@@ -68,6 +68,10 @@ impl Queue {
         }
     }
 
+    #[expect(
+        clippy::result_large_err,
+        reason = "the SDK's own error, on a rare request"
+    )]
     async fn settings_at(&self, url: &str) -> Result<Settings, SdkError<GetQueueAttributesError>> {
         use QueueAttributeName as Name;
 

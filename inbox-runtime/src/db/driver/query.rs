@@ -379,7 +379,7 @@ impl<Db: Driver> Row<Db> {
 pub(in crate::db) struct QueryResults<Db: Driver> {
     pub(in crate::db) rows: Vec<Row<Db>>,
     /// For each statement that succeeded: the end of its rows in `rows`, and the number of rows that it affected.
-    statements: SmallVec<[(usize, u64); 8]>,
+    statements: SmallVec<(usize, u64), 8>,
     pub(in crate::db) error: Option<sqlx::Error>,
 }
 

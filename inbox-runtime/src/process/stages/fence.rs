@@ -16,7 +16,7 @@ use crate::process::failure::{Failure, FailureKind};
 use crate::process::group::Group;
 
 pub(in crate::process) struct Fence<'a> {
-    claims: SmallVec<[ClaimKey<'a>; 1]>,
+    claims: SmallVec<ClaimKey<'a>, 1>,
     /// The leases of the stored messages. Marking those as done proves that the leases are still held.
     leases: Vec<Lease>,
     isolation: Isolation,
@@ -52,7 +52,7 @@ impl<'a> Fence<'a> {
         session: &Session<Db>,
     ) -> Self {
         Self {
-            claims: SmallVec::from_buf([claim]),
+            claims: SmallVec::inline([claim]),
             isolation,
             leases: Vec::new(),
             has_counts: false,

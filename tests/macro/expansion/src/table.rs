@@ -8,7 +8,7 @@ use crate::stopwatch::Taken;
 /// `taken` is indexed by crate (two per size, the plain one first), then by round.
 pub(crate) fn of(sizes: &[usize], taken: &[Vec<Taken>]) -> String {
     let mut table = "| functions | | plain | handlers | difference | per handler |\n|---|---|---|---|---|---|\n".to_owned();
-    for (size, pair) in sizes.iter().zip(taken.chunks_exact(2)) {
+    for (size, pair) in sizes.iter().zip(taken.as_chunks::<2>().0) {
         row(&mut table, *size, "wall", pair, |taken| taken.wall);
         row(&mut table, *size, "processor", pair, |taken| {
             taken.processor

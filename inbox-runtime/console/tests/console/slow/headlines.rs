@@ -83,7 +83,7 @@ async fn a_key_is_stuck_behind_a_retry() {
         sandbox.publish(order(id).key("ada"));
     }
     let other_keys = async {
-        for n in 0.. {
+        for n in 0..u64::MAX {
             sandbox.publish(order(&format!("other-{n}")).key("bob"));
             sleep(Duration::from_millis(500)).await;
         }
