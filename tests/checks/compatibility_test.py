@@ -137,6 +137,16 @@ class Compatibility(unittest.TestCase):
         self.remove_lines("Send")
         self.assert_needs_step("Queue")
 
+    def test_another_spelling_by_rustdoc_is_no_change(self) -> None:
+        lines = "shop::Failure  type Failure = dyn Error + {}\nshop::Page  impl<T> StructuralPartialEq for Page<T>{}\n"
+        self.write(LISTING, RELEASE[LISTING] + lines.format("Sync + Send", ""))
+        self.commit()
+        self.write("tests/last-release", self.git("rev-parse", "HEAD"))
+        self.write(LISTING, RELEASE[LISTING] + lines.format("Send + Sync", " where T: PartialEq"))
+        self.assert_passes()
+        self.write(LISTING, RELEASE[LISTING] + lines.format("Send", " where T: PartialEq"))
+        self.assert_needs_step("Failure")
+
     def test_additions_that_break_need_a_step(self) -> None:
         for name, line in {
             "Source::open": "shop::Source::open  fn open(&self) (required)",
