@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use super::batch::{MAX_ROWS, until_time_is_up};
 use super::waiting::{WaitingDetails, query};
 use crate::db::database::Storing;
-use crate::db::driver::query::{Query, run};
+use crate::db::driver::query::{Query, Row, one_by_one};
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::filter::Filter;
 use crate::db::tables::stored::kind::RowKind;
@@ -21,12 +21,46 @@ use crate::db::values::unidentified::Unidentified;
 
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
+/// A waiting row whose dead letter has been written, and which must end in the same transaction.
+pub(super) struct Lettered {
+    id: i64,
+    has_message_id: bool,
+    ordering_key: Option<String>,
+}
+
+impl Lettered {
+    fn new<Db: Storing>(message: &WaitingDetails, row: &Row<Db>) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: message.entry.id.0,
+            has_message_id: message.kind.unidentified().is_none(),
+            ordering_key: row.optional_text("ordering_key")?,
+        })
+    }
+}
+
 impl<Db: Storing> StoredRows<'_, Db> {
     /// Dead-letters a message, and advances its ordering key. Returns `false` if the message is no longer waiting, in
     /// which case the transaction must be rolled back.
     pub(crate) async fn cancel(&mut self, message: &WaitingDetails) -> sqlx::Result<bool> {
-        self.dead_letter(message, DeadLetterReason::Canceled, CANCELED)
-            .await
+        let (table, id, consumer) = (self.table, message.entry.id, &message.entry.consumer);
+        self.write_letter(message, DeadLetterReason::Canceled, CANCELED)
+            .await?;
+        self.lock_order(consumer).await?;
+        // Since it was read, the row may have ended and been reused for a rerun, or for another message with its id.
+        let select = Query::<Db>::new(format!(
+            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 {}",
+            Db::FOR_UPDATE
+        ));
+        let select = select.integer(id).bytes(&message.envelope.payload);
+        let Some(row) = select.uncached().optional(self.conn).await? else {
+            return Ok(false);
+        };
+        if row.optional_text("rerun")?.as_deref() != message.kind.rerun() {
+            return Ok(false);
+        }
+        self.end_rows(consumer, &[Lettered::new(message, &row)?])
+            .await?;
+        Ok(true)
     }
 
     /// Counts the matching waiting messages. Also returns their highest id.
@@ -51,7 +85,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         self.lock_order(consumer).await?;
         let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
             format!(
-                "SELECT id FROM {} WHERE {IS_WAITING}{matches} AND id BETWEEN {} AND {} \
+                "SELECT id, ordering_key FROM {} WHERE {IS_WAITING}{matches} AND id BETWEEN {} AND {} \
                  ORDER BY id LIMIT {MAX_ROWS} {}",
                 self.table,
                 ids.start(),
@@ -60,59 +94,44 @@ impl<Db: Storing> StoredRows<'_, Db> {
             )
         });
         let rows = select.all(self.conn).await?;
-        let (mut count, mut last) = (0, None);
+        let mut written = Vec::new();
         for row in until_time_is_up(&rows) {
-            let id = row.integer(0)?;
-            self.dead_letter_locked(id, DeadLetterReason::Canceled, CANCELED)
-                .await?;
-            (count, last) = (count + 1, Some(id));
+            written.push(
+                self.write_locked(row, DeadLetterReason::Canceled, CANCELED)
+                    .await?,
+            );
         }
-        Ok((count, last))
+        self.end_rows(consumer, &written).await?;
+        Ok((written.len() as u64, written.last().map(|row| row.id)))
     }
 
-    /// Like [`cancel`](Self::cancel), for any reason, and for a waiting row that the transaction has locked.
-    pub(super) async fn dead_letter_locked(
+    /// Writes the dead letter of a waiting row that the transaction has locked. `row` has its `id` and `ordering_key`.
+    pub(super) async fn write_locked(
         &mut self,
-        id: i64,
+        row: &Row<Db>,
         reason: DeadLetterReason,
         why: &str,
-    ) -> sqlx::Result<()> {
-        match self.read_waiting(id).await? {
-            Some(message) if self.dead_letter(&message, reason, why).await? => Ok(()),
-            _ => Err(sqlx::Error::RowNotFound),
-        }
+    ) -> sqlx::Result<Lettered> {
+        let message = self.read_waiting(row.integer("id")?).await?;
+        let message = message.ok_or(sqlx::Error::RowNotFound)?;
+        self.write_letter(&message, reason, why).await?;
+        Lettered::new(&message, row)
     }
 
-    async fn dead_letter(
-        &mut self,
-        message: &WaitingDetails,
-        reason: DeadLetterReason,
-        why: &str,
-    ) -> sqlx::Result<bool> {
-        let (table, id, consumer) = (self.table, message.entry.id, &message.entry.consumer);
-        self.write_letter(message, reason, why).await?;
-        self.lock_order(consumer).await?;
-        // Since it was read, the row may have ended and been reused for a rerun, or for another message with its id.
-        let select = Query::<Db>::new(format!(
-            "SELECT ordering_key, rerun FROM {table} WHERE id = $1 AND {IS_WAITING} AND payload = $2 {}",
-            Db::FOR_UPDATE
-        ));
-        let select = select.integer(id).bytes(&message.envelope.payload);
-        let Some(row) = select.uncached().optional(self.conn).await? else {
-            return Ok(false);
+    /// Ends these rows, and advances their ordering keys. The transaction must hold the consumer's order lock.
+    pub(super) async fn end_rows(&mut self, consumer: &str, rows: &[Lettered]) -> sqlx::Result<()> {
+        let (table, now) = (self.table, Db::CURRENT_TIME);
+        let end = |&Lettered {
+                       id, has_message_id, ..
+                   }: &Lettered| match has_message_id {
+            true => format!(
+                "UPDATE {table} SET status = {Dead}, not_before = NULL, next_attempt_at = {now} WHERE id = {id}"
+            ),
+            false => format!("DELETE FROM {table} WHERE id = {id}"),
         };
-        if row.optional_text("rerun")?.as_deref() != message.kind.rerun() {
-            return Ok(false);
-        }
-        let (key, now) = (row.optional_text("ordering_key")?, Db::CURRENT_TIME);
-        if message.kind.unidentified().is_some() {
-            run::<Db>(self.conn, format!("DELETE FROM {table} WHERE id = {id}")).await?;
-        } else {
-            let dead = format!("status = {Dead}, not_before = NULL, next_attempt_at = {now}");
-            self.update(&dead, &format!("id = {id}")).await?;
-        }
-        self.reorder(consumer, key.as_deref().as_slice()).await?;
-        Ok(true)
+        one_by_one::<Db>(self.conn, rows.iter().map(end).collect()).await?;
+        let keys = Vec::from_iter(rows.iter().filter_map(|row| row.ordering_key.as_deref()));
+        self.reorder(consumer, &keys).await
     }
 
     async fn write_letter(

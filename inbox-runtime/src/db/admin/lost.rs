@@ -47,19 +47,21 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
         self.lock_order(consumer).await?;
         let select = Query::<Db>::new(format!(
-            "SELECT id FROM {} WHERE {is_affected} AND {IS_OPEN} \
+            "SELECT id, ordering_key FROM {} WHERE {is_affected} AND {IS_OPEN} \
              ORDER BY id LIMIT {MAX_ROWS} {}",
             self.table,
             Db::FOR_UPDATE,
         ));
         let rows = select.id(consumer).uncached().all(self.conn).await?;
+        let mut written = Vec::new();
         for row in until_time_is_up(&rows) {
             let id: i64 = row.integer(0)?;
             // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
             self.update(&released(), &format!("id = {id} AND status = {Processing}"))
                 .await?;
-            self.dead_letter_locked(id, Late, LOST).await?;
+            written.push(self.write_locked(row, Late, LOST).await?);
         }
+        self.end_rows(consumer, &written).await?;
         Ok(!rows.is_empty())
     }
 }

@@ -13,7 +13,7 @@ async fn slow_rows_are_dead_lettered_in_separate_transactions() {
     let fleet = Fleet::<Postgres>::new().await;
     fleet.store(STORED, &ids(3, 1)).await;
     let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.6); RETURN new; END';
-        CREATE TRIGGER slow BEFORE UPDATE OF status ON inbox_messages FOR EACH ROW EXECUTE FUNCTION slow()";
+        CREATE TRIGGER slow BEFORE INSERT ON inbox_dead_letters FOR EACH ROW EXECUTE FUNCTION slow()";
     fleet.sandbox.run(slow).await;
 
     let messages = fleet.sandbox.admin().await.messages();
@@ -45,4 +45,21 @@ async fn a_rerun_takes_no_round_trip_for_each_key() {
     assert!(trips.seen().len() < ids.len(), "{}", trips.seen().len());
     fleet.sandbox.until_count(400, "ledger").await;
     running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_lettering_a_backlog_takes_few_round_trips_for_each_row() {
+    let (fleet, ids) = (Fleet::<Postgres>::new().await, ids(50, 2));
+    fleet.store(ORDERED, &ids).await;
+
+    let (trips, pool, _tap) = tapped(&fleet).await;
+    let admin = Admin::open(pool, &Tables::default()).await.unwrap();
+    let messages = admin.as_operator("ada").messages();
+    let before = trips.seen().len();
+    let billing = Filter::new().consumer("billing");
+    assert_eq!(messages.dead_letter_all(&billing, drop).await.unwrap(), 100);
+    let taken = trips.seen().len() - before;
+    assert!(taken < 15 * ids.len(), "{taken}");
+    assert_eq!(fleet.sandbox.dead_letters().await, ["canceled"; 100]);
+    fleet.until_rows(100, "status = 'dead'").await;
 }
