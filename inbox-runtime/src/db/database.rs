@@ -200,7 +200,7 @@ pub(crate) trait Storage:
     }
 
     /// Begins a transaction, writes a step and commits, if the database has a faster way than the shared statements.
-    /// Otherwise it sends nothing and returns `None`.
+    /// Otherwise it changes nothing and returns `None`.
     fn commit_step(
         _backend: &mut Backend<Self>,
         _begin: &Begin,

@@ -25,19 +25,19 @@ mod retention;
 mod schema;
 mod session;
 mod settings;
+mod steps;
 mod stored;
 
 use inbox_core::__internal::errors::mysql as errors;
 use inbox_core::schema::Tables;
 use sqlx::{MySql, MySqlConnection, MySqlPool};
 
-use self::dialect::binary;
 use crate::db::database::{Backend, InboxDatabase, Storage};
 use crate::db::driver::begin::Begin;
 use crate::db::startup::hooks::counts_more;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
 use crate::db::startup::migrate::MigrationError;
-use crate::db::tables::steps::{StepState, StepWrite, lease_sql};
+use crate::db::tables::steps::{StepState, StepWrite};
 
 impl InboxDatabase for MySql {}
 
@@ -88,22 +88,12 @@ impl Storage for MySql {
         counts_more(pool, "SHOW SESSION STATUS LIKE 'Questions'").await
     }
 
-    /// A result must be a parameter, because the text of a statement can end up in logs. So this takes only leases.
     async fn commit_step(
         backend: &mut Backend<Self>,
         begin: &Begin,
         write: &StepWrite<'_>,
     ) -> sqlx::Result<Option<StepState>> {
-        if write.result.is_some() {
-            return Ok(None);
-        }
-        let StepWrite {
-            key, step, lease, ..
-        } = *write;
-        let values = [key.message_id.encoded(), key.consumer, step, &lease.token()].map(binary);
-        let sql = lease_sql::<Self>(&backend.statements.tables.steps, lease, values);
-        let rows = backend.transact(begin, &sql.join("; ")).await?;
-        StepState::read(&rows).map(Some)
+        steps::commit_step(backend, begin, write).await
     }
 
     fn is_known_rollback(error: &sqlx::Error) -> bool {

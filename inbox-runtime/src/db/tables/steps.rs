@@ -112,12 +112,12 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         let Some((result, hash)) = write.result else {
             return self.lease(step, lease).await;
         };
-        if let Some(stored) = self.store(step, result, hash).await? {
+        if let Some(stored) = self.store("", step, result, hash).await? {
             return Ok(stored);
         }
         // Another attempt was first, or the row is gone. This finds that attempt's result, or else creates the row.
         let state = self.lease(step, lease).await?;
-        Ok(self.store(step, result, hash).await?.unwrap_or(state))
+        Ok(self.store("", step, result, hash).await?.unwrap_or(state))
     }
 
     async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
@@ -133,14 +133,16 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         StepState::read(&rows)
     }
 
-    async fn store(
+    /// Stores a result with one UPDATE, after the SQL `prefix`. Returns `None` if the row has a result, or is gone.
+    pub(in crate::db) async fn store(
         &mut self,
+        prefix: &str,
         step: &str,
         result: &StepResult,
         payload_hash: &PayloadHash,
     ) -> sqlx::Result<Option<StepState>> {
         let update = format!(
-            "UPDATE {} SET result = $4, payload_hash = $5, written_at = {} \
+            "{prefix}UPDATE {} SET result = $4, payload_hash = $5, written_at = {} \
              WHERE {BY_KEY} AND step = $3 AND result IS NULL",
             self.table,
             Db::CURRENT_TIME

@@ -147,6 +147,11 @@ async fn a_step_is_leased_in_one_round_trip_and_its_result_is_never_in_a_stateme
 
     let leases = sizes(&requests, &["XA START", "inbox_steps", "XA COMMIT"]);
     assert_eq!(leases, [8; MESSAGES]);
+    // MariaDB stores a result without a round trip that only begins a transaction.
+    let is_mariadb = sandbox.number("SELECT VERSION() LIKE '%MariaDB%'").await == 1;
+    let begins = sizes(&requests, &["XA START"]);
+    let bare = begins.iter().filter(|size| **size == 2).count();
+    assert_eq!(bare < MESSAGES, is_mariadb, "{requests:?}");
     assert_eq!(sizes(&requests, &["marker"]).len(), MESSAGES);
     assert!(sizes(&requests, &["marker", "inbox_steps"]).is_empty());
     let stored = sandbox.count("inbox_steps WHERE result IS NOT NULL").await;

@@ -1,6 +1,7 @@
 //! A long lock on the inbox's tables is only a pause. The process leaves no sessions on the server meanwhile.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_guarantees::servers::OwnServer;
@@ -12,10 +13,13 @@ use inbox_runtime::config::{PurgePolicy, Retention};
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
-use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
+use inbox_runtime::{
+    Envelope, HandlerError, InboxBuilder, MessageId, State, Steps, Tx, inbox_handler,
+};
 use sqlx::pool::PoolOptions;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, Connection as _, Executor, MySql, Pool, Postgres};
+use tokio::sync::Barrier;
 
 const POOL: u32 = 12;
 
@@ -342,4 +346,50 @@ async fn during_a_backup_operators_can_read_and_a_start_names_the_lock_on_mysql(
         }
         holder.close().await.unwrap();
     }
+}
+
+/// Its call meets the test twice, so a repeated call would never return.
+#[inbox_handler(consumer = "billing", timeout = "2m")]
+async fn call_and_charge(
+    order: OrderPlaced,
+    steps: Steps<MySql>,
+    id: MessageId,
+    State(test): State<Arc<Barrier>>,
+) -> Result<(), HandlerError> {
+    let call = async |_| {
+        test.wait().await;
+        test.wait().await;
+        Ok::<_, HandlerError>(())
+    };
+    steps.run("call", call).await?;
+    let mut tx = steps.begin().await;
+    bill!(MySql, order, id, tx);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_server_ends_the_wait_of_a_steps_result_on_mysql() {
+    let (sandbox, call) = (MySql::fresh(3).await, Arc::new(Barrier::new(2)));
+    let pool = pool_with_own_limit(&sandbox);
+    let inbox = sandbox.inbox_on(pool.clone()).state(Arc::clone(&call));
+    let running = inbox.register(call_and_charge::handler()).start().await;
+    sandbox.publish(order("m-1"));
+    call.wait().await;
+    let mut holder = sandbox.pool.acquire().await.unwrap().detach();
+    let lock = sqlx::raw_sql("LOCK TABLES inbox_steps READ");
+    lock.execute(&mut holder).await.unwrap();
+    call.wait().await;
+
+    let waiting = async || BTreeSet::from_iter(sandbox.texts(MySql::WAITING).await);
+    eventually("the result waits", || async { !waiting().await.is_empty() }).await;
+    let earlier = waiting().await;
+    eventually("the server has ended that wait", || async {
+        waiting().await.is_disjoint(&earlier)
+    })
+    .await;
+    holder.close().await.unwrap();
+    sandbox.until_acked().await;
+    running.stop().await;
+    sandbox.assert_stored_once("m-1").await;
+    assert_own_limits(&pool).await;
 }
