@@ -125,6 +125,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             max_handler: Duration::ZERO,
             behind_pooler: Db::HAS_POOLER_MODE,
             waits_for_standbys: false,
+            runs_handlers: false,
         };
         let mut conn = Checkout::with_own_limits(&pool).await?;
         let inspecting = Db::inspect(conn.get(), tables, &options);
@@ -200,6 +201,7 @@ impl<Db: InboxDatabase> Admin<Db> {
             max_handler: Duration::from_secs(30),
             behind_pooler: Db::HAS_POOLER_MODE,
             waits_for_standbys: false,
+            runs_handlers: false,
         };
         let clock = Clock::new(Duration::ZERO);
         let inspecting = inspect(pool, tables, &options, &clock, None);

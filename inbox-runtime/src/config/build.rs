@@ -211,6 +211,7 @@ async fn inspect_database<Db: InboxDatabase>(
         max_handler: config.max_timeout(),
         behind_pooler: settings.behind_pooler,
         waits_for_standbys: config.durability().has_standbys(),
+        runs_handlers: true,
     };
     // A claim with a creation time uses more tables.
     let handler = config.specs().min_by_key(|spec| spec.created_at.is_none());

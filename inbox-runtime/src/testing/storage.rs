@@ -19,6 +19,7 @@ pub async fn inspect<Db: InboxDatabase>(pool: &Pool<Db>) -> sqlx::Result<Session
         max_handler: Duration::from_secs(30),
         behind_pooler: false,
         waits_for_standbys: false,
+        runs_handlers: true,
     };
     let mut conn = pool.acquire().await?;
     let inspection = Db::inspect(&mut conn, &Tables::default(), &options).await?;

@@ -14,7 +14,8 @@ use super::dialect::Statements;
 use super::durability::{push_commit, record_server};
 use super::literals::{bytes_of_hex, epoch_seconds, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
-use super::prepared::Prepared;
+use super::prepared::{Prepared, inline};
+use super::procedure::Procedure;
 use super::session::{begin_to_read, between_transactions, push_begin_unchecked};
 use crate::db::database::{Backend, Claiming, Partitioning as _};
 use crate::db::driver::dialect::{Hex, time_literal};
@@ -40,11 +41,18 @@ impl Claiming for Postgres {
         backend: &mut Backend<Self>,
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
-        // This repeats at most once, because the server then chooses the table.
+        // This repeats at most once, because the server then chooses the table, or the claim is sent as text.
         loop {
             let mut pipeline = between_transactions(backend)?;
+            let procedure = pipeline.statements.procedure.as_ref();
+            let procedure = procedure.filter(|it| it.call().is_some());
             let sent = push_claims(&mut pipeline, claims);
             let results = pipeline.send().await;
+            if let (Some(procedure), Some(error)) = (procedure, &results.error)
+                && procedure.forget_if_missing(error)
+            {
+                continue;
+            }
             if let Some(outcomes) = sent.read(&mut backend.state, results) {
                 return outcomes;
             }
@@ -220,7 +228,11 @@ fn push_one(pipeline: &mut Pipeline<'_>, group: &Claims<'_>, nonce: i64) -> Opti
     let hash = Hex(claim.payload_hash.as_bytes());
     let values = format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}");
     let Some(created_at) = claim.key.created_at else {
-        return Some(pipeline.execute(Prepared::Claim, values));
+        let procedure = pipeline.statements.procedure.as_ref();
+        return Some(match procedure.and_then(Procedure::call) {
+            Some(call) => pipeline.push(inline(call, &values.to_string())),
+            None => pipeline.execute(Prepared::Claim, values),
+        });
     };
     // Only `claim_timed` protects an old snapshot from the purge, and finds the shard of a distributed claim.
     if group.begin.isolation != Isolation::ReadCommitted
@@ -319,6 +331,8 @@ impl SentClaims<'_> {
         let mut outcomes = vec![ClaimOutcome::Duplicate; self.group.claims.len()];
         for row in results.rows_of(self.insert) {
             match &mut outcomes[..] {
+                // A procedure also returns a row for a duplicate.
+                [_] if self.claimed.is_none() && self.mark.transaction == 0 => {}
                 [only] => *only = won,
                 all => *self.outcome_of(row, all)? = won,
             }

@@ -8,6 +8,7 @@ use sqlx::Postgres;
 
 use super::access;
 use super::citus::statements::Citus;
+use super::procedure::{self, Procedure};
 use crate::db::driver::begin::{IDLE_MARGIN, MAX_LOCK_WAIT};
 use crate::db::driver::dialect::{Dialect, WaitLimit};
 use crate::db::driver::table_names::TableNames;
@@ -81,6 +82,8 @@ pub(crate) struct Statements {
     /// The server's `server_version_num`.
     pub(super) version: i64,
     pub(super) behind_pooler: bool,
+    /// `None` unless the inbox is behind a pooler.
+    pub(super) procedure: Option<Procedure>,
     /// Can become `true` while the inbox runs, and then stays so.
     pub(super) waits_for_standbys: AtomicBool,
     /// `None` unless the database has the extension.
@@ -159,7 +162,9 @@ impl Dialect for Postgres {
     }
 
     fn drop_other_objects(tables: &inbox_core::schema::Tables) -> Vec<String> {
-        super::citus::objects::drop_all(tables)
+        let mut statements = super::citus::objects::drop_all(tables);
+        statements.extend(procedure::drop_statement(tables));
+        statements
     }
 
     fn size_of(statements: &Statements, table: &str) -> String {

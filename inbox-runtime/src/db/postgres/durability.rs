@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use sqlx::{PgConnection, Postgres};
 
 use super::dialect::{BEGIN_TO_READ, Statements};
+use super::guards::FLUSH_COMMIT;
 use super::literals::text;
 use super::pipeline::{Pipeline, State};
 use crate::db::database::{Backend, Replicating};
@@ -34,10 +35,6 @@ const REPLICATION: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()
      (pg_current_wal_flush_lsn() - '0/0')::bigint, application_name, (flush_lsn - '0/0')::bigint \
      FROM (SELECT) AS one LEFT JOIN pg_stat_replication ON replay_lsn IS NOT NULL \
      AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
-
-/// Makes the open transaction wait at least for the local disk.
-pub(super) const FLUSH_COMMIT: &str = "CASE current_setting('synchronous_commit') \
-     WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END";
 
 /// Finds the physical standbys that a commit does not wait for.
 ///

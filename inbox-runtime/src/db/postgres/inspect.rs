@@ -14,7 +14,9 @@ use super::citus::{nodes, objects};
 use super::dialect::{
     CHECK_CONNECTION, INDEX_PLANS, LIMIT_WAITS, PostgresSql, SQL_FILES, Statements, timeouts,
 };
+use super::guards::{FLUSH_COMMIT, READ_ONLY, unless_read_only};
 use super::literals::text;
+use super::procedure::Procedure;
 use super::{durability, partitions};
 use crate::db::driver::begin::IDLE_MARGIN;
 use crate::db::driver::query::{Query, all_rows, one_row, run};
@@ -23,9 +25,6 @@ use crate::db::driver::templates::{SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::startup::schema::check_tables;
 use crate::db::values::letter_status::IS_BLOCKING;
-
-/// A worker's setting between transactions.
-const READ_ONLY: (&str, &str) = ("default_transaction_read_only", "on");
 
 /// The settings that the statements change and later restore.
 const RESTORED: [&str; 2] = ["lock_timeout", "synchronous_commit"];
@@ -74,7 +73,13 @@ pub(super) async fn inspect(
         durability::ignore_weaker_session(&mut tx).await?;
     }
     let set_by_pool = set_by_pool(&mut tx).await?;
+    let pool_value = |name| set_by_pool.get(name).map(String::as_str);
     let isolation = pool_isolation(&mut tx, options.behind_pooler).await?;
+    let mut procedure = None;
+    if options.runs_handlers && options.behind_pooler && layout.is_none() {
+        let lock_timeout = text(pool_value("lock_timeout")).to_string();
+        procedure = Procedure::find(&mut tx, &names, &lock_timeout).await?;
+    }
     // This comes last, because an error aborts the transaction.
     let (name, value) = CHECK_CONNECTION;
     let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
@@ -84,7 +89,6 @@ pub(super) async fn inspect(
     let idle = options.max_handler.saturating_add(IDLE_MARGIN);
     let worker_timeouts = timeouts(options.claim_timeout, idle.min(settings.idle_limit));
     let timeout_texts = worker_timeouts.map(|(name, ms)| (name, ms.to_string()));
-    let pool_value = |name| set_by_pool.get(name).map(String::as_str);
     let restore_locally = |name| match pool_value(name) {
         Some(value) => format!("SET LOCAL {name} = {}", text(value)),
         None => format!("SET LOCAL {name} = DEFAULT"),
@@ -134,7 +138,7 @@ pub(super) async fn inspect(
         .with("is_blocking", IS_BLOCKING)
         .with("may_have_won", may_have_won)
         .with("unless_read_only", &unless_read_only)
-        .with("flush_commit", durability::FLUSH_COMMIT)
+        .with("flush_commit", FLUSH_COMMIT)
         .with("role", &role)
         .with("compress", compress)
         .with("is_local", &is_local)
@@ -172,6 +176,8 @@ pub(super) async fn inspect(
             version: settings.version,
             restore_plans: INDEX_PLANS.map(|(name, _)| restore_locally(name)),
             behind_pooler: options.behind_pooler,
+            // It does not take the lock of `and_lock`.
+            procedure: procedure.filter(|_| probe.is_ok()),
             waits_for_standbys: options.waits_for_standbys.into(),
         }),
         max_payload: (
@@ -193,20 +199,6 @@ async fn pool_isolation(conn: &mut PgConnection, behind_pooler: bool) -> sqlx::R
         (false, true) => Isolation::RepeatableRead,
         (false, false) => Isolation::ReadCommitted,
     })
-}
-
-/// Returns an expression that divides by zero if the application's transactions would be read-only on this session.
-fn unless_read_only(behind_pooler: bool, set_by_pool: Option<&str>) -> String {
-    let (name, on) = READ_ONLY;
-    if behind_pooler {
-        return format!("1 / (current_setting('{name}') <> '{on}')::int");
-    }
-    // The worker's own value hides the server's. Setting NULL returns the server's, also after a reload, and the second
-    // call undoes that. `pg_settings.reset_val` has it too, but that view formats every setting.
-    format!(
-        "1 / (set_config('{name}', {}, true) <> set_config('{name}', '{on}', true))::int",
-        text(set_by_pool)
-    )
 }
 
 /// Returns the configured schema, or else the one in which the search path finds the tables or would create them.

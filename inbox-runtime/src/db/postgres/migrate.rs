@@ -9,7 +9,9 @@ use super::citus::layout::Layout;
 use super::citus::objects::{COLOCATE, TWO_PHASE, functions, script};
 use super::dialect::BEGIN_TO_READ;
 use super::inspect::resolve_schema;
+use super::procedure;
 use crate::db::driver::query::run;
+use crate::db::driver::table_names::TableNames;
 use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 
 pub(super) const FILES: Files = [include_str!("../../../migrations/postgres/0001_inbox.sql")];
@@ -48,6 +50,7 @@ pub(super) async fn migrate(
         }
         warnings = apply::<Postgres>(&mut tx, FILES, &tables, &schema).await?;
     }
+    let names = TableNames::new::<Postgres>(&tables, &schema);
     if let Some(layout) = layout {
         let two_phase = (!missing.is_empty() || !layout.forces_two_phase).then_some(TWO_PHASE);
         let colocate = tables.colocated_with().map(|_| COLOCATE);
@@ -57,6 +60,8 @@ pub(super) async fn migrate(
             let objects = functions(&tables).map(|(_, name)| name);
             run::<Postgres>(&mut tx, revoke_defaults(&objects)).await?;
         }
+    } else if let Some(create) = procedure::pending(&mut tx, &names).await? {
+        run::<Postgres>(&mut tx, format!("{LOCK}; {create}")).await?;
     }
     tx.commit().await?;
     Ok(warnings)

@@ -11,7 +11,8 @@
 //! The SQL behind each EXECUTE is in `sql/postgres`. `pipeline.rs` and `literals.rs` assemble the round trip.
 //!
 //! Behind a transaction pooler, nothing may outlive a transaction. The worker's settings then follow each BEGIN as
-//! SET LOCAL, and each EXECUTE is replaced with its SQL (`prepared.rs`).
+//! SET LOCAL, and each EXECUTE is replaced with its SQL (`prepared.rs`). A single claim calls a procedure
+//! (`procedure.rs`).
 
 mod access;
 mod blocking_sessions;
@@ -20,6 +21,7 @@ mod claim;
 mod commit;
 mod dialect;
 mod durability;
+mod guards;
 mod inspect;
 mod interrupt;
 mod literals;
@@ -28,6 +30,7 @@ mod partitions;
 mod pipeline;
 mod pooler;
 mod prepared;
+mod procedure;
 #[cfg(test)]
 mod rendered;
 mod retention;

@@ -21,6 +21,8 @@ pub(crate) struct InspectOptions {
     pub(crate) behind_pooler: bool,
     /// Whether a commit counts only when standbys have it.
     pub(crate) waits_for_standbys: bool,
+    /// Whether the statements are for workers, rather than for an operator's commands.
+    pub(crate) runs_handlers: bool,
 }
 
 #[derive(Debug)]

@@ -31,6 +31,8 @@ mod pooler;
 #[cfg(feature = "servers")]
 mod pooler_pause;
 #[cfg(feature = "servers")]
+mod pooler_procedure;
+#[cfg(feature = "servers")]
 mod read_only;
 #[cfg(feature = "servers")]
 mod repositories;
