@@ -49,7 +49,7 @@ impl Claiming for Postgres {
             let sent = push_claims(&mut pipeline, claims);
             let results = pipeline.send().await;
             if let (Some(procedure), Some(error)) = (procedure, &results.error)
-                && procedure.forget_if_missing(error)
+                && procedure.forget_if_unusable(error)
             {
                 continue;
             }

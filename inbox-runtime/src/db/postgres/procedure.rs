@@ -15,9 +15,10 @@ use inbox_core::schema::{TableKind, Tables};
 use sqlx::{PgConnection, Postgres};
 
 use super::citus::objects;
-use super::errors::{UNDEFINED_FUNCTION, sqlstate};
+use super::errors::{INSUFFICIENT_PRIVILEGE, UNDEFINED_FUNCTION, sqlstate};
 use super::guards::{FLUSH_COMMIT, unless_read_only};
 use super::literals::text;
+use super::prepared::header_and_body;
 use crate::db::driver::dialect::Hex;
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
@@ -32,7 +33,7 @@ const SQL: &str = concat!(
 #[derive(Debug)]
 pub(super) struct Procedure {
     call: String,
-    is_dropped: AtomicBool,
+    is_forgotten: AtomicBool,
 }
 
 impl Procedure {
@@ -48,20 +49,29 @@ impl Procedure {
         }
         Ok(Some(Self {
             call: code.fill("call_procedure", ("lock_timeout", lock_timeout))?,
-            is_dropped: AtomicBool::new(false),
+            is_forgotten: AtomicBool::new(false),
         }))
     }
 
     /// Returns a PREPARE that can replace that of `claim`, unless the procedure is gone.
     pub(super) fn call(&self) -> Option<&str> {
-        (!self.is_dropped.load(Relaxed)).then_some(&self.call)
+        (!self.is_forgotten.load(Relaxed)).then_some(&self.call)
     }
 
-    /// Stops using the procedure if `error` says that it is missing, as after a restore. Returns `true` in that case.
-    pub(super) fn forget_if_missing(&self, error: &sqlx::Error) -> bool {
-        let is_missing = sqlstate(error) == Some(UNDEFINED_FUNCTION);
-        self.is_dropped.fetch_or(is_missing, Relaxed);
-        is_missing
+    /// Stops using the procedure if `error` can mean that it is missing or forbidden, and returns `true` in that case.
+    ///
+    /// If the error has another cause, such as the table's privileges, the claim as text reports it.
+    pub(super) fn forget_if_unusable(&self, error: &sqlx::Error) -> bool {
+        let is_unusable = matches!(
+            sqlstate(error),
+            Some(UNDEFINED_FUNCTION | INSUFFICIENT_PRIVILEGE)
+        );
+        if is_unusable && !self.is_forgotten.swap(true, Relaxed) {
+            tracing::info!(
+                "the claim's procedure cannot be called; claims work without it until the next start"
+            );
+        }
+        is_unusable
     }
 }
 
@@ -128,7 +138,7 @@ fn body(names: &TableNames) -> sqlx::Result<String> {
         .with("unless_read_only", &unless_read_only)
         .with("flush_commit", FLUSH_COMMIT);
     let prepare = files.template("claim")?.text();
-    let (_, claim) = prepare.split_once(" AS ").unwrap_or_default();
+    let (_, claim) = header_and_body(&prepare);
     Ok(files.template("procedure_body")?.fill(&[("claim", claim)]))
 }
 

@@ -60,7 +60,14 @@ async fn alter(sandbox: &Sandbox<Postgres>, sql: &str) {
     sandbox.run(&sql.replace("{}", name)).await;
 }
 
-fn pool_as(sandbox: &Sandbox<Postgres>, role: &str) -> PgPool {
+/// Returns a pool whose role can use the tables, but does not own them.
+async fn service_pool(sandbox: &Sandbox<Postgres>) -> PgPool {
+    let role = sandbox.role().await;
+    let grant = format!(
+        "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}; \
+         GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role}; GRANT CREATE ON SCHEMA public TO {role}"
+    );
+    sandbox.run(&grant).await;
     let switch = format!("SET ROLE {role}");
     PgPoolOptions::new()
         .after_connect(move |conn, _| {
@@ -158,13 +165,7 @@ async fn only_the_owner_creates_it_and_other_roles_can_call_it() {
     let sandbox = Postgres::fresh(2).await;
     watch(&sandbox, "inbox_processed_messages").await;
     alter(&sandbox, "DROP PROCEDURE {}").await;
-    let role = sandbox.role().await;
-    let grant = format!(
-        "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}; \
-         GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role}; GRANT CREATE ON SCHEMA public TO {role}"
-    );
-    sandbox.run(&grant).await;
-    let service = pool_as(&sandbox, &role);
+    let service = service_pool(&sandbox).await;
     for (id, migrator, procedures) in [("m-1", &service, 0), ("m-2", &sandbox.pool, 1)] {
         inbox_runtime::migrate(migrator).await.unwrap();
         assert_eq!(sandbox.count(PROCEDURES).await, procedures);
@@ -181,4 +182,25 @@ async fn only_the_owner_creates_it_and_other_roles_can_call_it() {
         called(&sandbox).await,
         if_supported(&sandbox, &["m-2"]).await
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn losing_the_privilege_to_call_it_under_a_running_inbox_costs_nothing() {
+    let sandbox = Postgres::fresh(2).await;
+    watch(&sandbox, "inbox_processed_messages").await;
+    let inbox = sandbox
+        .inbox_on(service_pool(&sandbox).await)
+        .register(charge::handler());
+    let running = inbox.behind_transaction_pooler().start().await;
+    sandbox.deliver(order("m-1")).await;
+    alter(&sandbox, "REVOKE EXECUTE ON PROCEDURE {} FROM PUBLIC").await;
+    sandbox.deliver(order("m-2")).await;
+    running.stop().await;
+
+    assert_eq!(sandbox.ledger().await, ["m-1", "m-2"]);
+    assert_eq!(
+        called(&sandbox).await,
+        if_supported(&sandbox, &["m-1"]).await
+    );
+    assert_eq!(sandbox.count("inbox_attempts").await, 0);
 }
