@@ -60,11 +60,39 @@ pub(super) async fn migrate(
             let objects = functions(&tables).map(|(_, name)| name);
             run::<Postgres>(&mut tx, revoke_defaults(&objects)).await?;
         }
-    } else if let Some(create) = procedure::pending(&mut tx, &names).await? {
-        run::<Postgres>(&mut tx, format!("{LOCK}; {create}")).await?;
+    } else if procedure::pending(&mut tx, &names).await?.is_some() {
+        warnings.extend(create_procedure(&mut tx, &names).await?);
     }
     tx.commit().await?;
     Ok(warnings)
+}
+
+/// Returns a warning if the server refuses, because the inbox works without the procedure.
+async fn create_procedure(
+    tx: &mut PgConnection,
+    names: &TableNames,
+) -> sqlx::Result<Option<String>> {
+    let mut savepoint = tx.begin().await?;
+    let creating = async {
+        run::<Postgres>(&mut savepoint, LOCK).await?;
+        // Another process may have created it meanwhile, under another role.
+        match procedure::pending(&mut savepoint, names).await? {
+            Some(create) => run::<Postgres>(&mut savepoint, create).await,
+            None => Ok(()),
+        }
+    };
+    match creating.await {
+        Err(sqlx::Error::Database(error)) => {
+            savepoint.rollback().await?;
+            Ok(Some(format!(
+                "the claim's procedure was not created: {}; the inbox works without it, but is slower behind a \
+                 transaction pooler",
+                error.message()
+            )))
+        }
+        Err(error) => Err(error),
+        Ok(()) => savepoint.commit().await.and(Ok(None)),
+    }
 }
 
 /// Avoids `CREATE SCHEMA IF NOT EXISTS`, which needs a privilege on the database even if the schema exists.

@@ -80,16 +80,11 @@ impl Prepared {
     }
 }
 
-/// Splits a PREPARE into its name with the parameters' types, and the statement that it prepares.
-pub(super) fn header_and_body(prepare: &str) -> (&str, &str) {
-    prepare.split_once(" AS ").unwrap_or_default()
-}
-
 /// Returns the statement that `EXECUTE name(arguments)` would run after `prepare`.
 ///
 /// A PREPARE and a DEALLOCATE in the same round trip would not do, because an error skips the DEALLOCATE.
 pub(super) fn inline(prepare: &str, arguments: &str) -> String {
-    let (header, body) = header_and_body(prepare);
+    let (header, body) = prepare.split_once(" AS ").unwrap_or_default();
     let (_, types) = header
         .trim_end_matches(')')
         .split_once('(')

@@ -18,7 +18,6 @@ use super::citus::objects;
 use super::errors::{INSUFFICIENT_PRIVILEGE, UNDEFINED_FUNCTION, sqlstate};
 use super::guards::{FLUSH_COMMIT, unless_read_only};
 use super::literals::text;
-use super::prepared::header_and_body;
 use crate::db::driver::dialect::Hex;
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
@@ -138,7 +137,7 @@ fn body(names: &TableNames) -> sqlx::Result<String> {
         .with("unless_read_only", &unless_read_only)
         .with("flush_commit", FLUSH_COMMIT);
     let prepare = files.template("claim")?.text();
-    let (_, claim) = header_and_body(&prepare);
+    let (_, claim) = prepare.split_once(" AS ").unwrap_or_default();
     Ok(files.template("procedure_body")?.fill(&[("claim", claim)]))
 }
 

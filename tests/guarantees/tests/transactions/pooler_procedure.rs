@@ -204,3 +204,20 @@ async fn losing_the_privilege_to_call_it_under_a_running_inbox_costs_nothing() {
     );
     assert_eq!(sandbox.count("inbox_attempts").await, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_starts_if_the_server_refuses_to_create_it() {
+    let sandbox = Postgres::fresh(2).await;
+    let take_its_name = "DROP PROCEDURE {}; \
+        CREATE FUNCTION {} (text, text, text, text, bytea, bigint, text, xid8, boolean, text, text) RETURNS int \
+        LANGUAGE sql AS 'SELECT 1'";
+    alter(&sandbox, take_its_name).await;
+
+    let warnings = migrate_tables(&sandbox.pool, &Tables::default()).await;
+    let warnings = warnings.unwrap().concat();
+    assert!(warnings.contains("was not created: cannot"), "{warnings}");
+    let running = pooled(&sandbox).migrate_on_start().start().await;
+    sandbox.deliver(order("m-1")).await;
+    running.stop().await;
+    assert_eq!(sandbox.ledger().await, ["m-1"]);
+}
