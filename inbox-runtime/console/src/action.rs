@@ -20,6 +20,8 @@ const COPIES_IGNORED: &str =
     "Later copies are ignored, even if you fix the handler and have the message resent.";
 const KEYS_RELEASED: &str = "The ordering key that a dead letter blocks is released. The later messages of that key \
     then run without it.";
+const RAN_MEANWHILE: &str =
+    "no longer waited, and may have run. To stop all, pause the consumer first";
 const EVENTS_LOST: &str =
     "A message whose id is taken may be a separate event, and not a retry. If so, it is lost.";
 const CLAIMS_EXPIRED: &str = "If a copy of one of these was processed longer ago than the retention period, it is \
@@ -366,10 +368,21 @@ impl Action {
             Self::RetryAllNow(filter) => {
                 total(messages.retry_now(filter, progress).await?, "due now")
             }
-            Self::DeadLetterAll(filter) => total(
-                messages.dead_letter_all(filter, progress).await?,
-                "dead-lettered",
-            ),
+            Self::DeadLetterAll(filter) => {
+                let (mut selected, mut progress) = (0, progress);
+                let counting = |now: Progress| {
+                    selected = now.total;
+                    progress(now);
+                };
+                let done = messages.dead_letter_all(filter, counting).await?;
+                match selected.saturating_sub(done) {
+                    0 => total(done, "dead-lettered"),
+                    missed => total(
+                        done,
+                        &format!("dead-lettered, and {missed} {RAN_MEANWHILE}"),
+                    ),
+                }
+            }
             Self::Reassign(change) => {
                 let report = messages.reassign(change).await?;
                 Outcome::new(report.moved, report.to_string())

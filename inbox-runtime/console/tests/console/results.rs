@@ -521,3 +521,25 @@ mod stopped {
         .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_lettering_all_counts_the_messages_that_ran_before_their_batch() {
+    let incident = Incident::<Postgres>::new().await;
+    let (sandbox, url) = (&incident.sandbox, &url_of(&incident.sandbox));
+    sandbox.publish(order("slow-2"));
+    let waiting = "inbox_messages WHERE message_id LIKE 'slow-%' AND status = 'pending'";
+    sandbox.until_count(2, waiting).await;
+    incident.running.stop().await;
+    // The first dead letter uses up its batch's time. The second message finishes as that batch ends.
+    let finish_second = "
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM pg_sleep(0.6);
+            DELETE FROM inbox_messages WHERE message_id = 'slow-2';
+            RETURN new;
+        END $$;
+        CREATE TRIGGER slow BEFORE INSERT ON inbox_dead_letters FOR EACH ROW EXECUTE FUNCTION slow()";
+    sandbox.run(finish_second).await;
+
+    let command = "waiting dead-letter --consumer billing --yes";
+    assert_says(url, command, 0, "1 dead-lettered, and 1 no longer waited").await;
+}

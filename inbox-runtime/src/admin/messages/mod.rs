@@ -199,6 +199,9 @@ impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     /// [`retry_now`](Self::retry_now). Messages that are running, or that arrive during the call, are not included.
     /// `progress` is called after each batch.
     ///
+    /// A running consumer can take messages before their batch does, including those whose ordering key an earlier
+    /// batch has released. To dead-letter all of them, [pause](crate::admin::Admin::pause) it first.
+    ///
     /// # Errors
     ///
     /// Returns an error if the filter has no consumer or is unsupported, or if a statement fails.
