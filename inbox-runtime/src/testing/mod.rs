@@ -12,6 +12,8 @@ pub(crate) mod precompiled;
 pub mod storage;
 mod time_limit;
 
+#[cfg(feature = "cron")]
+pub use kit::tick;
 pub use kit::{Checks, Published, TestInbox, TestOutcome, message};
 pub use time_limit::TimeLimit;
 

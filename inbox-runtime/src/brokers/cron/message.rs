@@ -79,7 +79,7 @@ impl Message for Tick {
 }
 
 /// All versions of this crate must produce the same id and payload for a tick, so neither format may change.
-pub(super) fn envelope(name: &str, at: Timestamp) -> Envelope {
+pub(crate) fn envelope(name: &str, at: Timestamp) -> Envelope {
     let form = match at.as_second() % 60 {
         0 => "%Y-%m-%dT%H:%MZ",
         _ => "%Y-%m-%dT%H:%M:%SZ",

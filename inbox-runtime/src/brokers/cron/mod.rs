@@ -8,4 +8,6 @@ mod schedule;
 mod source;
 
 pub use message::Tick;
+#[cfg(feature = "testing")]
+pub(crate) use message::envelope as tick_envelope;
 pub use source::Cron;

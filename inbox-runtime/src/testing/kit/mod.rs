@@ -6,8 +6,11 @@ mod message;
 mod ordering;
 mod process;
 mod setup;
+mod ticks;
 mod tripwire;
 
 pub use checks::Checks;
 pub use inbox::TestInbox;
 pub use message::{Published, TestOutcome, message};
+#[cfg(feature = "cron")]
+pub use ticks::tick;

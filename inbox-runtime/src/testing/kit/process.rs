@@ -21,6 +21,7 @@ use tracing::dispatcher::{set_default, with_default};
 
 use super::message::TestOutcome;
 use super::setup::{CONNECTIONS, Setup, runtime};
+use super::ticks::{schedule_of_message, schedule_of_source};
 use super::tripwire::Tripwire;
 use crate::brokers::memory::MemoryBroker;
 use crate::connection::pool_like;
@@ -174,7 +175,10 @@ impl<Db: InboxDatabase> Process<Db> {
 
     /// Returns the route of the named source, or else of the only source with a handler for the message.
     pub(super) async fn route(&self, source: Option<&str>, message: &Envelope) -> &Route<Db> {
-        let all = Vec::from_iter(&self.routes);
+        let all = match source {
+            Some(_) => Vec::from_iter(&self.routes),
+            None => self.senders_of(message),
+        };
         let mut fitting = Vec::new();
         for &route in &all {
             let fits = match source {
@@ -196,6 +200,26 @@ impl<Db: InboxDatabase> Process<Db> {
                 list(all.iter().map(|route| route.source.as_str()))
             ),
         }
+    }
+
+    /// Returns the routes whose source could send the message: its schedule for a tick, or else the other sources.
+    fn senders_of(&self, message: &Envelope) -> Vec<&Route<Db>> {
+        let schedule =
+            |route: &Route<Db>| schedule_of_source(&**self.real_sources.get(&route.source)?);
+        let wanted = schedule_of_message(message);
+        let senders = self.routes.iter();
+        let senders = Vec::from_iter(senders.filter(|route| schedule(route).as_deref() == wanted));
+        if senders.iter().any(|route| !route.is_local) {
+            return senders;
+        }
+        let schedules = Vec::from_iter(self.routes.iter().filter_map(schedule));
+        if let Some(name) = wanted.filter(|_| !schedules.is_empty()) {
+            panic!(
+                "no schedule is named `{name}`; pass the first argument of `Cron::new` to `tick`. The schedules are {}",
+                list(schedules.iter().map(String::as_str))
+            );
+        }
+        Vec::from_iter(&self.routes)
     }
 
     /// Returns the route of a local message. Panics if it would wait, because no handler takes it.

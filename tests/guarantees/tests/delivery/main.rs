@@ -38,6 +38,8 @@ mod recipes;
 #[cfg(feature = "servers")]
 mod repairs;
 #[cfg(feature = "servers")]
+mod schedule_recipe;
+#[cfg(feature = "servers")]
 mod shared_transactions;
 #[cfg(feature = "servers")]
 mod tenant_recipes;
