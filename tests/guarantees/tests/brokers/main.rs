@@ -22,8 +22,10 @@ mod restarts;
 mod schemes;
 mod signed_ids;
 mod sqs;
+mod stripe_recipe;
 mod support;
 mod surroundings;
+mod timeout_recipe;
 mod unconfirmed_acks;
 mod webhooks;
 

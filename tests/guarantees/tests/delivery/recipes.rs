@@ -53,20 +53,13 @@ fn debezium_outbox(source: SourceConfig) -> SourceConfig {
         .message_type("header:eventType")
 }
 
-fn confluent_protobuf(source: SourceConfig) -> SourceConfig {
-    let source = source.id("header:id");
-    source.transform(|envelope| async move {
-        let [0, _, _, _, _, ..] = envelope.payload[..] else {
-            return Err(HandlerError::reject("expected Confluent's framing"));
-        };
-        let mut body = envelope.payload.slice(5..);
-        // Skip the message indexes. Their count is zigzag-encoded, which doubles it.
-        let mut varint = || prost::decode_length_delimiter(&mut body).map_err(HandlerError::reject);
-        for _ in 0..varint()? / 2 {
-            varint()?;
-        }
-        Ok(envelope.with_body(body))
-    })
+fn debezium_changes(source: SourceConfig) -> SourceConfig {
+    let event = "payload:/payload"; // "payload:" with `schemas.enable=false`
+    let table = format!("{event}/source/schema|{event}/source/table");
+    source
+        .id(format!("({table}|key|{event}/source/lsn|{event}/op)"))
+        .message_type(format!("({table})"))
+        .retries_vary(true)
 }
 
 #[test]
@@ -148,6 +141,12 @@ async fn uploaded(event: Value, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<()
     plain(OrderPlaced { account, amount }, tx, id).await
 }
 
+#[inbox_handler(consumer = "billing", on = ["public|accounts", "public|cards"])]
+async fn changed(_: Value, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
+    let account = "acc-1".to_owned();
+    plain(OrderPlaced { account, amount: 1 }, tx, id).await
+}
+
 /// Delivers each message twice, and returns the balance. A message that is not ignored must be processed once.
 async fn balance_after(
     recipe: impl Fn(SourceConfig) -> SourceConfig + Send + Sync,
@@ -173,6 +172,7 @@ async fn balance_after_retries(
             .register(proto::handler())
             .register(raw::handler())
             .register(uploaded::handler())
+            .register(changed::handler())
     })
     .await;
     for (sent, expected) in [
@@ -291,15 +291,57 @@ async fn a_debezium_outbox_record_takes_effect_once_with_or_without_a_schema() {
 }
 
 #[tokio::test]
-async fn protobuf_in_confluents_framing_takes_effect_once() {
-    // The first message of the schema, and the first nested message of the second.
-    let sent = [("1", &[0][..]), ("2", &[4, 2, 0])].map(|(id, indexes)| {
-        let payload = [&[0, 0, 0, 1, 7], indexes, b"\x0a\x05acc-1\x10\x64"].concat();
-        Envelope::new(payload)
-            .header("id", id)
-            .message_type("proto")
+async fn every_debezium_change_takes_effect_once_even_if_it_shares_its_position() {
+    let changes = [
+        // A snapshot of two tables, and a change at the position where streaming begins.
+        ("accounts", 1, "r", 100),
+        ("accounts", 2, "r", 100),
+        ("cards", 1, "r", 100),
+        ("accounts", 1, "u", 100),
+        // COPY
+        ("accounts", 3, "c", 200),
+        ("accounts", 4, "c", 200),
+        ("accounts", 1, "u", 300),
+        // A new primary key
+        ("accounts", 2, "d", 400),
+        ("accounts", 5, "c", 400),
+    ];
+    let with_schema =
+        |payload: Value| json!({ "schema": { "type": "struct" }, "payload": payload });
+    let [sent, retries] = [1_798_761_600_000_i64, 1_798_761_660_000].map(|processed_at| {
+        changes.map(|(table, id, op, lsn)| {
+            let (row, is_delete) = (json!({ "id": id }), op == "d");
+            let event = json!({
+                "before": is_delete.then_some(&row),
+                "after": (!is_delete).then_some(&row),
+                "source": {
+                    "connector": "postgresql",
+                    "name": "bank",
+                    "snapshot": if op == "r" { "true" } else { "false" },
+                    "db": "bank",
+                    "schema": "public",
+                    "table": table,
+                    "txId": 771,
+                    "lsn": lsn,
+                    "xmin": null,
+                },
+                "op": op,
+                "ts_ms": processed_at,
+            });
+            Envelope::new(with_schema(event).to_string()).key(with_schema(row).to_string())
+        })
     });
-    assert_eq!(balance_after(confluent_protobuf, &sent).await, 200);
+    let applied = balance_after_retries(debezium_changes, &sent, &retries).await;
+    assert_eq!(applied, changes.len() as i64);
+}
+
+#[tokio::test]
+async fn protobuf_takes_effect_once() {
+    let sent = Envelope::new(&b"\x0a\x05acc-1\x10\x64"[..]).id("1");
+    assert_eq!(
+        balance_after(|it| it, &[sent.message_type("proto")]).await,
+        100
+    );
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ mod producer;
 #[cfg(feature = "servers")]
 mod brokers;
 #[cfg(feature = "servers")]
-mod delay_recipe;
+mod expiry_recipe;
 #[cfg(feature = "servers")]
 mod history;
 mod ids;
