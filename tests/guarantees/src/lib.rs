@@ -16,6 +16,8 @@ pub mod child;
 pub mod citus;
 #[cfg(feature = "servers")]
 pub mod clock;
+#[cfg(feature = "servers")]
+pub mod deployment;
 pub mod dispatch;
 #[cfg(feature = "servers")]
 pub mod http;
@@ -48,6 +50,7 @@ pub mod tap;
 mod database;
 mod environment;
 mod event_log;
+mod guide;
 mod id_rules;
 mod orders;
 mod running;
@@ -62,6 +65,7 @@ pub use database::{
 pub use environment::environment;
 pub use environment::unique;
 pub use event_log::EventLog;
+pub use guide::assert_in_guide;
 pub use id_rules::accept_ids;
 pub use inbox_conformance::recorded;
 pub use orders::{OrderPlaced, from_orders, order};

@@ -11,6 +11,7 @@ mod kafka;
 mod kit;
 mod nats;
 mod permissions;
+mod producer_recipe;
 mod publishers;
 mod rabbitmq;
 mod rabbitmq_adapter;

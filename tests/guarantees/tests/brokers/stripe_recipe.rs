@@ -1,13 +1,21 @@
 //! The guide's first webhook books a payment once, even if Stripe sends it as two events.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_guarantees::TestDatabase as _;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::http::Client;
+use inbox_guarantees::{TestDatabase as _, assert_in_guide, eventually};
 use inbox_runtime::brokers::webhooks::{Stripe, Webhook};
 use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{Envelope, Tx, inbox_handler};
 use serde_json::json;
+use sha2::Sha256;
 use sqlx::Postgres;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+// From webhooks.md:
 
 const PAYMENTS: &str = "CREATE TABLE payments (invoice text PRIMARY KEY, cents bigint NOT NULL)";
 
@@ -28,13 +36,11 @@ async fn book(event: serde_json::Value, tx: &mut Tx<Postgres>) -> Result<(), sql
     Ok(())
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/webhooks.md");
-    let items = include_str!("stripe_recipe.rs").split("\n\n");
-    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
-        assert!(guide.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("stripe_recipe.rs"));
 }
 
 fn paid(event: &str, invoice: &str, pending_webhooks: u32) -> Envelope {
@@ -71,4 +77,63 @@ async fn retries_and_second_events_for_an_invoice_book_nothing() {
     }
     let select = "SELECT invoice || ' ' || cents FROM payments ORDER BY 1";
     assert_eq!(sandbox.texts(select).await, ["in_1 4200", "in_2 4200"]);
+}
+
+mod slow {
+    use super::*;
+
+    /// Sends an event as Stripe does, until it gets a 200.
+    async fn send(url: String, event: Envelope) {
+        let (client, body) = (Client::default(), str::from_utf8(&event.payload).unwrap());
+        eventually("the event is accepted", || async {
+            let time = UNIX_EPOCH.elapsed().unwrap().as_secs();
+            let mac = Hmac::<Sha256>::new_from_slice(b"secret").unwrap();
+            let mac = mac.chain_update(format!("{time}.{body}")).finalize();
+            let signature = format!("t={time},v1={}", hex::encode(mac.into_bytes()));
+            let headers = [("stripe-signature", signature.as_str())];
+            client.post(&url, &headers, body.to_owned()).await.status == 200
+        })
+        .await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn two_events_for_an_invoice_that_reach_two_replicas_around_an_outage_are_one_payment() {
+        let deployment = Deployment::new(PAYMENTS).await;
+        let mut routers = Vec::new();
+        let replicas = deployment.start(|inbox| {
+            let stripe = Webhook::new("/stripe", Stripe::new("secret"));
+            routers.push(stripe.router());
+            inbox
+                .source("stripe", stripe)
+                .register(book::handler())
+                .retention(Duration::from_hours(31 * 24))
+        });
+        let replicas = replicas.await;
+        let mut requests = Vec::new();
+        for (replica, router) in (0..).zip(routers) {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}/stripe", listener.local_addr().unwrap());
+            tokio::spawn(axum::serve(listener, router).into_future());
+            for n in 0..15 {
+                // The first event reaches both replicas. The second has a different id for each.
+                for event in [format!("evt_{n}"), format!("evt_{n}_{replica}")] {
+                    requests.push(send(url.clone(), paid(&event, &format!("in_{n}"), replica)));
+                }
+            }
+        }
+        let burst = async { JoinSet::from_iter(requests) };
+        deployment
+            .interrupt("payments", burst)
+            .await
+            .join_all()
+            .await;
+        deployment.finish(replicas).await;
+
+        let sandbox = &deployment.sandbox;
+        assert_eq!(
+            sandbox.number("SELECT sum(cents) FROM payments").await,
+            15 * 4200
+        );
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
+    }
 }

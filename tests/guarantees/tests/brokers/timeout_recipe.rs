@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use inbox_guarantees::kafka::TestTopic;
-use inbox_guarantees::{BuilderExt as _, Running, Sandbox, TestDatabase as _};
+use inbox_guarantees::{BuilderExt as _, Running, Sandbox, TestDatabase as _, assert_in_guide};
 use inbox_runtime::brokers::kafka::Kafka;
 use inbox_runtime::testing::{TestInbox, TestOutcome, message};
 use inbox_runtime::{Envelope, HandlerError, InboxBuilder, State, Tx, inbox_handler};
 use sqlx::Postgres;
+
+// From outbox.md:
 
 const HOLDS: &str = "CREATE TABLE holds (booking bigint PRIMARY KEY, status text, version bigint)";
 
@@ -76,13 +78,11 @@ fn configure(inbox: InboxBuilder<Postgres>, kafka: &Kafka, topic: &str) -> Inbox
         .register(release::handler())
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/outbox.md");
-    let items = include_str!("timeout_recipe.rs").split("\n\n");
-    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
-        assert!(guide.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("timeout_recipe.rs"));
 }
 
 fn request(id: &str, kind: &str, booking: i64) -> Envelope {
@@ -123,6 +123,36 @@ async fn a_release_runs_when_it_is_due_unless_it_was_canceled_or_moved() {
     inbox.deliver(request("extend", "Hold", 2)).await;
     assert_eq!(releases_after(30).await, 1);
     assert_eq!(statuses(&sandbox).await, ["released", "paid", "released"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_release_waits_for_an_uncommitted_payment_from_elsewhere() {
+    let sandbox = Postgres::fresh(10).await;
+    sandbox.run(HOLDS).await;
+    let kafka = Kafka::new("unused:1");
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| configure(inbox, &kafka, "requests")).await;
+    for (booking, commits) in [(1, true), (2, false)] {
+        inbox.deliver(request("hold", "Hold", booking)).await;
+        inbox.advance(Duration::from_mins(30)).await;
+        let due = inbox.published().await.remove(0).envelope;
+
+        let mut payment = sandbox.pool.begin().await.unwrap();
+        let pay = "UPDATE holds SET status = 'paid', version = version + 1 WHERE booking = $1";
+        let pay = sqlx::query(pay).bind(booking);
+        pay.execute(&mut *payment).await.unwrap();
+        let end_payment = async {
+            Postgres::until_one_waits(&sandbox.pool).await;
+            if commits {
+                payment.commit().await
+            } else {
+                payment.rollback().await
+            }
+        };
+        let (outcome, ended) = tokio::join!(inbox.deliver(due), end_payment);
+        ended.unwrap();
+        assert_eq!(outcome, TestOutcome::Processed);
+    }
+    assert_eq!(statuses(&sandbox).await, ["paid", "released"]);
 }
 
 const BOOKINGS: i64 = 60;

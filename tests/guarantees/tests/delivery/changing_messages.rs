@@ -1,11 +1,12 @@
 //! The guide's recipe for changing a message's shape.
 
-use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, assert_in_guide};
 use inbox_runtime::admin::{AdminError, Filter};
-use inbox_runtime::{Envelope, Tx, inbox_handler};
+use inbox_runtime::{Envelope, InboxBuilder, Tx, inbox_handler};
 use sqlx::Postgres;
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/changing-messages.md");
+// From changing-messages.md:
 
 #[derive(serde::Deserialize)]
 struct OrderV1 {
@@ -31,12 +32,11 @@ async fn charge(order: OrderV2, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
     Ok(())
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let items = include_str!("changing_messages.rs").split("\n\n");
-    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
-        assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("changing_messages.rs"));
 }
 
 fn sent(id: &str, kind: &str, body: &'static str) -> Envelope {
@@ -118,4 +118,49 @@ async fn after_a_purge_the_replay_needs_force_and_still_skips_a_processed_copy()
     sandbox.until_count(0, unfinished).await;
     running.stop().await;
     assert_eq!(total().await, 111);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_backlog_that_both_versions_share_is_charged_once_after_the_replay() {
+        let deployment = Deployment::new("CREATE TABLE charges (cents bigint)").await;
+        let sandbox = &deployment.sandbox;
+        for n in (0..15).chain(0..15) {
+            sandbox.publish(sent(&format!("old-{n}"), "OrderPlaced", r#"{"cents":1}"#));
+            sandbox.publish(sent(
+                &format!("new-{n}"),
+                "OrderPlaced.v2",
+                r#"{"lines":[100]}"#,
+            ));
+        }
+        let old_version = |inbox: InboxBuilder<Postgres>| {
+            let inbox = inbox.source("orders", sandbox.broker.queue("orders"));
+            inbox.register(charge_v1::handler())
+        };
+        let new_version = |inbox| old_version(inbox).register(charge::handler());
+        let mut is_new = true;
+        let one_of_each = |inbox| {
+            is_new = !is_new;
+            if is_new {
+                new_version(inbox)
+            } else {
+                old_version(inbox)
+            }
+        };
+        deployment.run("charges", one_of_each).await;
+        assert!(
+            sandbox
+                .dead_letters()
+                .await
+                .contains(&"unknown_type".to_owned())
+        );
+
+        let replicas = deployment.start(new_version).await;
+        let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+        admin.dead_letters().replay_all(&all, drop).await.unwrap();
+        deployment.finish(replicas).await;
+        assert_eq!(sandbox.number("SELECT sum(cents) FROM charges").await, 1515);
+    }
 }

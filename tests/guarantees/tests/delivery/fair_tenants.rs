@@ -1,11 +1,12 @@
 //! The guide's recipe for fair tenants, and for at most N messages at a time.
 
-use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase as _};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase as _, assert_in_guide};
 use inbox_runtime::extract::Tenant;
 use inbox_runtime::{Envelope, InboxBuilder, SourceConfig, Tx, inbox_handler};
 use sqlx::Postgres;
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/tenants.md");
+// From tenants.md:
 
 const N: u64 = 2;
 
@@ -29,12 +30,11 @@ async fn report(month: i64, tx: &mut Tx<Postgres>, tenant: Tenant) -> sqlx::Resu
     Ok(())
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let items = include_str!("fair_tenants.rs").split("\n\n");
-    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
-        assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("fair_tenants.rs"));
 }
 
 /// Records when each report started and ended, by one counter. A lock on `gate` holds all of them up.
@@ -45,8 +45,19 @@ const TABLES: &str = "CREATE SEQUENCE ticks; CREATE TABLE gate ();
         INSERT INTO reports SELECT $1, tick, nextval('ticks') FROM start
     $$";
 
+/// The most reports of one tenant that ran at the same time.
+const AT_A_TIME: &str = "SELECT max((SELECT count(*) FROM reports AS other \
+    WHERE other.tenant = one.tenant AND one.started BETWEEN other.started AND other.ended)) FROM reports AS one";
+
 async fn process(sandbox: &Sandbox<Postgres>) -> InboxBuilder<Postgres> {
     let builder = inbox_runtime::Inbox::builder(sandbox.another_pool(10).await);
+    configure(builder, sandbox)
+}
+
+fn configure(
+    builder: InboxBuilder<Postgres>,
+    sandbox: &Sandbox<Postgres>,
+) -> InboxBuilder<Postgres> {
     builder
         .tenant("header:x-tenant")
         .source(
@@ -89,8 +100,30 @@ async fn a_small_tenant_overtakes_a_backlog_that_runs_at_most_n_at_a_time_in_two
     let last = sandbox.number(&last).await;
     println!("the small tenant's last message ran at position {last}");
     assert!(last < 500, "{last}");
-    let at_a_time = "SELECT max((SELECT count(*) FROM reports AS other \
-        WHERE other.tenant = one.tenant AND one.started BETWEEN other.started AND other.ended)) FROM reports AS one";
-    assert_eq!(sandbox.number(at_a_time).await, 2);
+    assert_eq!(sandbox.number(AT_A_TIME).await, 2);
     assert_eq!(sandbox.dead_letters().await.len(), 1);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_outage_neither_repeats_a_report_nor_lifts_the_limit() {
+        let deployment = Deployment::new(TABLES).await;
+        let sandbox = &deployment.sandbox;
+        for id in (0..20).chain(0..20) {
+            for tenant in ["a", "b"] {
+                let month = Envelope::new("12").id(id.to_string());
+                sandbox.publish(month.header("x-tenant", tenant));
+            }
+        }
+        deployment
+            .run("reports", |inbox| configure(inbox, sandbox))
+            .await;
+
+        let counts = "SELECT tenant || ' ' || count(*) FROM reports GROUP BY tenant ORDER BY 1";
+        assert_eq!(sandbox.texts(counts).await, ["a 20", "b 20"]);
+        let at_a_time = sandbox.number(AT_A_TIME).await;
+        assert!(at_a_time <= 2, "{at_a_time}");
+    }
 }

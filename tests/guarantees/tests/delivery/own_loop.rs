@@ -1,6 +1,7 @@
 //! The consumer loop that opens the guide's chapter "Using your own consumer loop".
 
-use inbox_guarantees::{OrderPlaced, TestDatabase as _, bill, eventually, order};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{OrderPlaced, TestDatabase as _, assert_in_guide, bill, eventually, order};
 use inbox_runtime::admin::Filter;
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::{
@@ -12,7 +13,7 @@ use tokio::sync::mpsc::{
     UnboundedReceiver, UnboundedSender, WeakUnboundedSender, unbounded_channel,
 };
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/own-consumer-loop.md");
+// From own-consumer-loop.md:
 
 async fn run(pool: PgPool, queue: Queue) -> Result<(), BoxError> {
     let builder = Inbox::builder(pool).register(charge::handler());
@@ -41,12 +42,11 @@ async fn consume(processor: &Processor<Postgres>, mut queue: Queue) -> Result<()
     Ok(())
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let items = include_str!("own_loop.rs").split("\n\n");
-    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
-        assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("own_loop.rs"));
 }
 
 struct Delivery {
@@ -54,6 +54,15 @@ struct Delivery {
     kind: String,
     payload: Vec<u8>,
     redelivered: bool,
+}
+
+fn delivery(id: &str) -> Delivery {
+    Delivery {
+        id: id.to_owned(),
+        kind: "OrderPlaced".to_owned(),
+        payload: order(id).payload.to_vec(),
+        redelivered: false,
+    }
 }
 
 /// A broker's client, which ends when the test drops its sender.
@@ -64,6 +73,16 @@ struct Queue {
 }
 
 impl Queue {
+    fn new(acks: UnboundedSender<String>) -> (UnboundedSender<Delivery>, Self) {
+        let (sender, deliveries) = unbounded_channel();
+        let queue = Self {
+            deliveries,
+            redeliveries: sender.downgrade(),
+            acks,
+        };
+        (sender, queue)
+    }
+
     async fn next(&mut self) -> Option<Delivery> {
         self.deliveries.recv().await
     }
@@ -97,21 +116,11 @@ async fn charge(
 #[tokio::test(flavor = "multi_thread")]
 async fn each_message_takes_effect_once_and_a_replay_runs_in_the_background() {
     let sandbox = Postgres::fresh(10).await;
-    let ((sender, deliveries), (acks, acked)) = (unbounded_channel(), unbounded_channel());
-    let queue = Queue {
-        deliveries,
-        redeliveries: sender.downgrade(),
-        acks,
-    };
+    let (acks, acked) = unbounded_channel();
+    let (sender, queue) = Queue::new(acks);
     let running = tokio::spawn(run(sandbox.pool.clone(), queue));
     for id in ["twice", "twice", "flaky", "rejected"] {
-        let delivery = Delivery {
-            id: id.to_owned(),
-            kind: "OrderPlaced".to_owned(),
-            payload: order(id).payload.to_vec(),
-            redelivered: false,
-        };
-        sender.send(delivery).unwrap();
+        sender.send(delivery(id)).unwrap();
     }
     eventually("every delivery is acked", || async { acked.len() == 4 }).await;
     assert_eq!(sandbox.ledger_total().await, 2);
@@ -126,5 +135,35 @@ async fn each_message_takes_effect_once_and_a_replay_runs_in_the_background() {
     running.await.unwrap().unwrap();
     for id in ["twice", "flaky", "rejected"] {
         sandbox.assert_stored_once(id).await;
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn two_loops_that_receive_the_same_backlog_apply_it_once_through_an_outage() {
+        let deployment = Deployment::new("").await;
+        let (acks, acked) = unbounded_channel();
+        let loops = [(); 2].map(|()| {
+            let (sender, queue) = Queue::new(acks.clone());
+            sender.send(delivery("m-0")).unwrap();
+            (sender, tokio::spawn(run(deployment.pool(), queue)))
+        });
+        eventually("both loops run", || async { acked.len() == 2 }).await;
+
+        let ids = Vec::from_iter((0..30).map(|n| format!("m-{n}")));
+        let backlog = async {
+            for (sender, _) in &loops {
+                ids.iter().for_each(|id| sender.send(delivery(id)).unwrap());
+            }
+        };
+        deployment.interrupt("ledger", backlog).await;
+        eventually("every delivery is acked", || async { acked.len() == 62 }).await;
+        for (sender, running) in loops {
+            drop(sender);
+            running.await.unwrap().unwrap();
+        }
+        deployment.sandbox.assert_stored_exactly(ids).await;
     }
 }

@@ -1,14 +1,20 @@
 //! The service and the SQL in the guide's chapter "Porting a consumer".
 
-use inbox_guarantees::TestDatabase as _;
-use inbox_runtime::brokers::rabbitmq::RabbitMq;
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::rabbitmq::TestQueue;
+use inbox_guarantees::{TestDatabase as _, assert_in_guide, environment};
+use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
 use inbox_runtime::testing::{TestInbox, TestOutcome};
 use inbox_runtime::{
     Envelope, Inbox, InboxBuilder, Outcome, Place, SourceConfig, Tx, inbox_handler,
 };
+use lapin::types::AMQPValue;
+use serde_json::json;
 use sqlx::Postgres;
 
 const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/porting.md");
+
+// From porting.md:
 
 #[derive(serde::Deserialize)]
 struct Online {
@@ -43,6 +49,8 @@ fn configure(inbox: InboxBuilder<Postgres>, source: SourceConfig) -> InboxBuilde
         .ignore("courier.moved")
 }
 
+// End of the guide's code.
+
 #[tokio::test]
 async fn a_job_is_assigned_once() {
     let sandbox = Postgres::fresh(10).await;
@@ -63,13 +71,7 @@ async fn a_job_is_assigned_once() {
 
 #[test]
 fn the_guide_has_this_code() {
-    let items = include_str!("porting.rs").split("\n\n");
-    for item in items
-        .skip(3)
-        .take_while(|it| !it.starts_with("#[tokio::test]"))
-    {
-        assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("porting.rs"));
 }
 
 mod repository {
@@ -139,5 +141,75 @@ async fn imported_ids_are_duplicates() {
         }
         let jobs = sandbox.texts("SELECT id::text FROM jobs").await;
         assert_eq!(jobs, ["2"], "{expression}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    fn event(courier: i64, number: i64, kind: &str) -> Envelope {
+        let id = format!("e-{courier}-{number}");
+        let event = json!({ "event_id": id, "kind": kind, "courier": courier, "job": number });
+        Envelope::new(event.to_string())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_courier_keeps_the_order_of_a_backlog_through_an_outage_and_a_handover() {
+        let history = "INSERT INTO couriers SELECT generate_series(1, 4), 'away';
+            CREATE TABLE history (position serial, courier int, status text);
+            CREATE RULE record AS ON UPDATE TO couriers
+                DO ALSO INSERT INTO history (courier, status) VALUES (new.id, new.status)";
+        let deployment = Deployment::new(&format!("{}; {history}", repository::TABLES)).await;
+        let sandbox = &deployment.sandbox;
+        let single = [("x-single-active-consumer", AMQPValue::Boolean(true))];
+        let queue = TestQueue::on(&environment("AMQP_URL"), QueueKind::Classic, &single).await;
+        let kinds = ["courier.online", "courier.moved", "job.taken"];
+        for courier in 1..=4 {
+            for (number, kind) in (0..15).zip(kinds.iter().cycle()) {
+                queue
+                    .publish(event(courier, number, kind).id("unused"))
+                    .await;
+            }
+        }
+
+        let replicas =
+            deployment.start(|inbox| configure(inbox, SourceConfig::new(queue.source())));
+        let [first, second] = deployment.interrupt("couriers", replicas).await;
+        first.stop().await;
+        sandbox.until_count(40, "history").await;
+        second.stop().await;
+
+        let statuses =
+            "SELECT string_agg(status, ' ' ORDER BY position) FROM history GROUP BY courier";
+        let expected = ["free busy"; 5].join(" ");
+        assert_eq!(sandbox.texts(statuses).await, [expected.as_str(); 4]);
+        assert_eq!(sandbox.count("jobs").await, 20);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_old_service_and_the_new_one_share_their_claims_during_the_switch() {
+        let blocks = GUIDE.split("```").filter_map(|it| it.strip_prefix("sql"));
+        let claim = Vec::from_iter(blocks)[1];
+        let deployment = Deployment::new(repository::TABLES).await;
+        let sandbox = &deployment.sandbox;
+        (0..30).for_each(|job| sandbox.publish(event(7, job, "job.taken")));
+        let source = || SourceConfig::new(sandbox.broker.queue("orders"));
+        let replicas = deployment.start(|inbox| configure(inbox, source()));
+        let replicas = deployment.interrupt("jobs", replicas).await;
+
+        // The old service gets a copy of every second event.
+        for job in (0..30).step_by(2) {
+            let mut tx = sandbox.pool.begin().await.unwrap();
+            let claimed = sqlx::query(claim).bind(format!("e-7-{job}"));
+            if claimed.execute(&mut *tx).await.unwrap().rows_affected() == 1 {
+                repository::assign(&mut tx, 7, job).await.unwrap();
+            }
+            tx.commit().await.unwrap();
+        }
+        deployment.finish(replicas).await;
+
+        let jobs = sandbox.texts("SELECT id::text FROM jobs ORDER BY jobs.id");
+        assert_eq!(jobs.await, Vec::from_iter((0..30).map(|it| it.to_string())));
+        assert_eq!(sandbox.dead_letters().await, [""; 0]);
     }
 }

@@ -1,12 +1,15 @@
-//! The test kit works beside the guide's schedule, and sends its ticks.
+//! The guide's schedule settles every payment, and the test kit works beside it and sends its ticks.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, bill, order};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase as _, assert_in_guide, bill, order};
 use inbox_runtime::brokers::cron::{Cron, Tick};
 use inbox_runtime::testing::{TestInbox, TestOutcome, tick};
 use inbox_runtime::{BoxError, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
+
+// From sources.md:
 
 #[rustfmt::skip]
 #[inbox_handler(consumer = "settlement", from = "nightly", mode = "stored", timeout = "20m")]
@@ -25,14 +28,11 @@ fn configure(inbox: InboxBuilder<Postgres>) -> InboxBuilder<Postgres> {
     inbox.source("nightly", nightly).register(settle::handler())
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/sources.md");
-    let items = include_str!("schedule_recipe.rs").split("\n\n");
-    for item in items.skip(3).take_while(|it| !it.starts_with("#[test]")) {
-        let item = item.trim_start_matches("#[rustfmt::skip]\n");
-        assert!(guide.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("schedule_recipe.rs"));
 }
 
 #[inbox_handler(consumer = "billing", from = "orders")]
@@ -89,4 +89,43 @@ async fn a_tick_with_the_name_of_its_source_is_refused() {
     let sandbox = Postgres::fresh(4).await;
     let inbox = start(&sandbox).await;
     inbox.deliver(tick("nightly", UNIX_EPOCH)).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_payment_that_its_tick_has_overtaken_is_settled_by_a_later_one() {
+        const DAY: u64 = 24 * 60 * 60;
+        let payments = "CREATE TABLE payments (paid_at timestamptz, settled boolean DEFAULT false)";
+        let deployment = Deployment::new(payments).await;
+        let sandbox = &deployment.sandbox;
+        let pay = async |second: u64| {
+            let insert = format!("INSERT INTO payments VALUES (to_timestamp({second}))");
+            sandbox.run(&insert).await;
+        };
+        // A queue stands for the schedule, whose ticks depend on the time of day. Each replica sends every tick.
+        let send_tick = |day| {
+            let tick = tick("settle", UNIX_EPOCH + Duration::from_secs(day * DAY));
+            sandbox.broker.publish_copies("nightly", tick, 2);
+        };
+        let replica = |inbox: InboxBuilder<Postgres>| {
+            let inbox = inbox.source("nightly", sandbox.broker.queue("nightly"));
+            inbox.register(settle::handler())
+        };
+        let settled = || sandbox.texts("SELECT settled::text FROM payments ORDER BY paid_at");
+
+        for second in [100, DAY + 100, 3 * DAY + 100] {
+            pay(second).await;
+        }
+        send_tick(1);
+        deployment.run("payments", replica).await;
+        assert_eq!(settled().await, ["true", "false", "false"]);
+
+        // This payment was in a backlog at the first tick, and a long stop skips the second.
+        pay(200).await;
+        send_tick(3);
+        deployment.finish(deployment.start(replica).await).await;
+        assert_eq!(settled().await, ["true", "true", "true", "false"]);
+    }
 }

@@ -1,17 +1,23 @@
 //! The guide's recipes for a schema per tenant and a database per tenant.
 
 use std::collections::HashMap;
+use std::ops::Range;
 
-use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase, order};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, assert_in_guide, eventually, order,
+};
 use inbox_runtime::extract::Tenant;
 use inbox_runtime::middleware::{Handled, HandlerCall};
 use inbox_runtime::monitor::ShutdownReport;
 use inbox_runtime::{
-    BoxError, Envelope, HandlerError, Inbox, MessageId, Outcome, Place, Processor, Tx,
-    inbox_handler,
+    BoxError, Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Outcome, Place, Processor,
+    Tx, inbox_handler,
 };
 use sqlx::{PgPool, Postgres};
 use tokio::task::JoinSet;
+
+// From tenants.md:
 
 async fn in_schema(
     mut call: HandlerCall<'_, Postgres>,
@@ -48,15 +54,11 @@ async fn route(inboxes: &Inboxes, message: Envelope) -> Result<Outcome, BoxError
     Ok(inbox.process(message).await?)
 }
 
+// End of the guide's code.
+
 #[test]
-fn the_guide_has_these_recipes() {
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/tenants.md");
-    let items = include_str!("tenant_recipes.rs").split("\n\n");
-    let recipes = Vec::from_iter(items.filter(|item| item.starts_with("async fn")));
-    assert_eq!(recipes.len(), 3);
-    for recipe in recipes {
-        assert!(guide.contains(recipe), "the guide differs from:\n{recipe}");
-    }
+fn the_guide_has_this_code() {
+    assert_in_guide(include_str!("tenant_recipes.rs"));
 }
 
 #[inbox_handler(consumer = "billing")]
@@ -123,4 +125,76 @@ async fn each_tenant_writes_once_to_its_own_database() {
     }
     assert!(route(&inboxes, unknown).await.is_err());
     assert_eq!((a.ledger_total().await, b.ledger_total().await), (2, 1));
+}
+
+mod slow {
+    use super::*;
+
+    /// Returns two copies of 15 messages for each of the tenants `a` and `b`, whose ids overlap.
+    fn backlog() -> impl Iterator<Item = Envelope> {
+        let copy = |tenant, n: u32| order(&n.to_string()).header("x-tenant", tenant);
+        (0..15)
+            .chain(0..15)
+            .flat_map(move |n| [copy("a", n), copy("b", n + 10)])
+    }
+
+    async fn assert_ids(sandbox: &Sandbox<Postgres>, table: &str, expected: Range<u32>) {
+        let select = format!("SELECT msg_id FROM {table} ORDER BY msg_id::int");
+        let expected = Vec::from_iter(expected.map(|n| n.to_string()));
+        assert_eq!(sandbox.texts(&select).await, expected, "{table}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn two_replicas_keep_the_schemas_apart_through_an_outage() {
+        let schemas =
+            "CREATE SCHEMA tenant_a; CREATE TABLE tenant_a.ledger (LIKE ledger INCLUDING ALL);
+            CREATE SCHEMA tenant_b; CREATE TABLE tenant_b.ledger (LIKE ledger INCLUDING ALL)";
+        let deployment = Deployment::new(schemas).await;
+        let sandbox = &deployment.sandbox;
+        backlog().for_each(|message| sandbox.publish(message));
+        let replica = |inbox: InboxBuilder<Postgres>| {
+            inbox
+                .source("orders", sandbox.broker.queue("orders"))
+                .tenant("header:x-tenant")
+                .middleware(in_schema)
+                .register(charge::handler())
+        };
+        deployment.run("tenant_a.ledger", replica).await;
+
+        assert_ids(sandbox, "tenant_a.ledger", 0..15).await;
+        assert_ids(sandbox, "tenant_b.ledger", 10..25).await;
+        assert_eq!(sandbox.ledger_total().await, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_outage_of_one_database_is_a_retry_in_both_replicas() {
+        let (a, b) = (Deployment::new("").await, Postgres::fresh(10).await);
+        let replica = async || {
+            let pools = [("a", a.pool()), ("b", b.lazy_pool(10))];
+            let pools = pools.map(|(name, pool)| (Tenant::new(name).unwrap(), pool));
+            start(pools.into(), std::future::pending()).await.unwrap()
+        };
+        let consume = async |(inboxes, _running): (Inboxes, JoinSet<ShutdownReport>)| {
+            for message in backlog() {
+                eventually("the message can be acked", || async {
+                    let outcome = route(&inboxes, message.clone()).await.unwrap();
+                    !matches!(outcome, Outcome::Retry(_))
+                })
+                .await;
+            }
+        };
+        let (first, second) = (replica().await, replica().await);
+        let (locked, is_locked) = tokio::sync::oneshot::channel();
+        let consuming = async {
+            is_locked.await.unwrap();
+            tokio::join!(consume(first), consume(second));
+        };
+        tokio::join!(
+            a.interrupt("ledger", async { locked.send(()).unwrap() }),
+            consuming
+        );
+
+        assert_ids(&a.sandbox, "ledger", 0..15).await;
+        assert_ids(&b, "ledger", 10..25).await;
+    }
 }

@@ -1,7 +1,8 @@
 //! The guide's query for the message that wrote a row.
 
-use inbox_guarantees::{BuilderExt as _, OrderPlaced, Sandbox, TestDatabase as _, bill, order};
-use inbox_runtime::{HandlerError, MessageId, Tx, inbox_handler};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{OrderPlaced, Sandbox, bill, order};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
 const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/finding.md");
@@ -51,31 +52,33 @@ async fn writers(sandbox: &Sandbox<Postgres>, id: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_row_leads_to_its_message_unless_it_was_written_in_a_savepoint_or_changed() {
-    let sandbox = Postgres::fresh(10).await;
-    let inbox = sandbox
-        .inbox()
-        .register(charge::handler())
-        .register(stored::handler());
-    let running = inbox.register(nested::handler()).start().await;
+    let deployment = Deployment::new("").await;
+    let sandbox = &deployment.sandbox;
     let ids = Vec::from_iter((0..400).map(|number| format!("m-{number}")));
     for (id, kind) in ids.iter().zip(["OrderPlaced", "Stored"].iter().cycle()) {
         sandbox.publish(order(id).message_type(*kind));
         sandbox.publish(order(id).message_type(*kind));
     }
     sandbox.publish(order("nested").message_type("Nested"));
-    sandbox.until_count(401, "ledger").await;
-    sandbox.until_acked().await;
-    running.stop().await;
+    let replica = |inbox: InboxBuilder<Postgres>| {
+        inbox
+            .source("orders", sandbox.broker.queue("orders"))
+            .register(charge::handler())
+            .register(stored::handler())
+            .register(nested::handler())
+    };
+    deployment.run("ledger", replica).await;
+    assert_eq!(sandbox.ledger_total().await, 401);
 
     sandbox
         .run("VACUUM FREEZE ledger, inbox_processed_messages")
         .await;
     for id in &ids {
-        assert_eq!(writers(&sandbox, id).await, [id.as_str()]);
+        assert_eq!(writers(sandbox, id).await, [id.as_str()]);
     }
-    assert_eq!(writers(&sandbox, "nested").await, [""; 0]);
+    assert_eq!(writers(sandbox, "nested").await, [""; 0]);
     sandbox
         .run("UPDATE ledger SET amount = 0 WHERE msg_id = 'm-0'")
         .await;
-    assert_eq!(writers(&sandbox, "m-0").await, [""; 0]);
+    assert_eq!(writers(sandbox, "m-0").await, [""; 0]);
 }

@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use inbox_guarantees::alerts::AlertsExt as _;
 use inbox_guarantees::proxy::Proxied as _;
-use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, order};
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, TestDatabase as _, assert_in_guide, bill, eventually, order,
+};
 use inbox_runtime::monitor::Condition;
 use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler, shutdown_signal};
 use sqlx::Postgres;
 use sqlx::postgres::PgPoolOptions;
+
+// From production.md:
 
 async fn run(inbox: Inbox<sqlx::Postgres>, limit: Duration) {
     let monitor = inbox.monitor();
@@ -28,11 +32,11 @@ async fn run(inbox: Inbox<sqlx::Postgres>, limit: Duration) {
     inbox.run_until(stop).await;
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/production.md");
-    let recipe = include_str!("cut_off.rs").split("\n\n").nth(3).unwrap();
-    assert!(guide.contains(recipe), "the guide differs from:\n{recipe}");
+    assert_in_guide(include_str!("cut_off.rs"));
 }
 
 #[inbox_handler(consumer = "billing")]

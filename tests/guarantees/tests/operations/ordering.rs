@@ -3,21 +3,23 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use inbox_guarantees::deployment::Deployment;
 use inbox_guarantees::{Sandbox, TestDatabase, on_each_database_tiered};
 use inbox_runtime::handler::{HandlerFn, RetryDelays};
 use inbox_runtime::testing::{TestInbox, message};
-use inbox_runtime::{Envelope, HandlerError, State, Steps, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, InboxBuilder, State, Steps, Tx, inbox_handler};
 use sqlx::{AssertSqlSafe, Postgres};
 
 use super::kit::{assert_copied, panic_of};
 
 const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/ordering.md");
 
+const SUBSCRIPTIONS: &str =
+    "CREATE TABLE subscriptions (id BIGINT PRIMARY KEY, version BIGINT, status TEXT)";
+
 async fn with_table<Db: TestDatabase>() -> Sandbox<Db> {
     let sandbox = Db::fresh(2).await;
-    sandbox
-        .run("CREATE TABLE subscriptions (id BIGINT PRIMARY KEY, version BIGINT, status TEXT)")
-        .await;
+    sandbox.run(SUBSCRIPTIONS).await;
     sandbox
 }
 
@@ -219,6 +221,29 @@ async fn a_version_guard_passes_whether_it_ignores_or_rejects_old_events() {
     for handler in [guarded::handler, rejects_old::handler] {
         assert_eq!(check(handler, three, |n| n).await.0, "canceled");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_version_guard_keeps_the_last_version_of_a_shuffled_backlog_through_an_outage() {
+    let deployment = Deployment::new(SUBSCRIPTIONS).await;
+    let sandbox = &deployment.sandbox;
+    for id in 0..5 {
+        for version in 1..=10 {
+            let change = (id, version, format!("v{version}"));
+            sandbox.publish(message(format!("m-{id}-{version}"), &change));
+        }
+    }
+    sandbox.broker.shuffle("orders", 1);
+    let replica = |inbox: InboxBuilder<Postgres>| {
+        inbox
+            .source("orders", sandbox.broker.queue("orders"))
+            .state(Seen::default())
+            .register(guarded::handler())
+    };
+    deployment.run("subscriptions", replica).await;
+
+    let statuses = sandbox.texts("SELECT status FROM subscriptions").await;
+    assert_eq!(statuses, ["v10"; 5]);
 }
 
 #[inbox_handler(consumer = "subscriptions", mode = "stored", order_by = "key")]

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::TestDatabase as _;
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{TestDatabase as _, assert_in_guide};
+use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::testing::{TestInbox, TestOutcome, message};
 use inbox_runtime::{SourceConfig, Tx, inbox_handler};
 use sqlx::Postgres;
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/local-messages.md");
+// From local-messages.md:
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Reminder {
@@ -27,12 +29,11 @@ async fn remind(reminder: Reminder, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
     Ok(())
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let items = include_str!("expiry_recipe.rs").split("\n\n");
-    for item in items.skip(4).take_while(|it| !it.starts_with("#[test]")) {
-        assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("expiry_recipe.rs"));
 }
 
 #[inbox_handler(consumer = "bookings", from = "requests", on = "Remind")]
@@ -67,4 +68,34 @@ async fn a_reminder_has_no_effect_after_its_deadline() {
     assert_eq!(inbox.deliver_local().await, vec![TestOutcome::Processed; 2]);
     let notified = sandbox.texts("SELECT booking::text FROM notifications");
     assert_eq!(notified.await, ["2"]);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_the_reminders_whose_deadline_passed_during_a_stop_expire() {
+        let deployment = Deployment::new("CREATE TABLE notifications (booking bigint)").await;
+        let sandbox = &deployment.sandbox;
+        let now = sandbox.number("SELECT extract(epoch FROM now())").await;
+        let mut tx = sandbox.pool.begin().await.unwrap();
+        for booking in 0..30 {
+            let deadline = now + if booking % 3 == 0 { -1 } else { 3600 };
+            let reminder = Reminder { booking, deadline };
+            tx.publish("reminders", &reminder).local().await.unwrap();
+        }
+        tx.commit().await.unwrap();
+
+        let replicas = deployment.start(|inbox| {
+            let inbox = inbox.source("reminders", SourceConfig::local());
+            inbox.register(remind::handler())
+        });
+        let replicas = deployment.interrupt("notifications", replicas).await;
+        sandbox.until_count(30, "inbox_processed_messages").await;
+        deployment.finish(replicas).await;
+
+        let notified = "SELECT booking::text FROM notifications ORDER BY notifications.booking";
+        let expected = (0..30).filter(|it| it % 3 != 0).map(|it| it.to_string());
+        assert_eq!(sandbox.texts(notified).await, Vec::from_iter(expected));
+    }
 }

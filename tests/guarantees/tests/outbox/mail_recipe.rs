@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
-use inbox_guarantees::{BuilderExt as _, TestDatabase as _};
+use inbox_guarantees::deployment::Deployment;
+use inbox_guarantees::{BuilderExt as _, TestDatabase as _, assert_in_guide};
 use inbox_runtime::brokers::rabbitmq::RabbitMq;
 use inbox_runtime::testing::{TestInbox, TestOutcome, message};
 use inbox_runtime::{
@@ -11,7 +12,7 @@ use inbox_runtime::{
 };
 use sqlx::{PgPool, Postgres};
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/local-messages.md");
+// From local-messages.md:
 
 const TABLES: &str = "CREATE TABLE IF NOT EXISTS bookings (id bigint, email text)";
 
@@ -79,12 +80,11 @@ async fn a_booking_is_confirmed_once(pool: PgPool) {
     assert_eq!(mailer.keys.lock().unwrap().len(), 1);
 }
 
+// End of the guide's code.
+
 #[test]
 fn the_guide_has_this_code() {
-    let items = include_str!("mail_recipe.rs").split("\n\n");
-    for item in items.skip(4).take_while(|it| !it.starts_with("#[test]")) {
-        assert!(GUIDE.contains(item), "the guide differs from:\n{item}");
-    }
+    assert_in_guide(include_str!("mail_recipe.rs"));
 }
 
 #[tokio::test]
@@ -117,4 +117,30 @@ async fn the_service_runs_on_the_smallest_pool_that_the_guide_allows() {
     sandbox.until_count(1, confirmed).await;
     running.stop().await;
     assert_eq!(mailer.keys.lock().unwrap().len(), 1);
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_booking_of_a_backlog_has_one_idempotency_key_in_two_replicas_and_through_an_outage()
+     {
+        let (deployment, mailer) = (Deployment::new(TABLES).await, Mailer::default());
+        let sandbox = &deployment.sandbox;
+        for id in (0..30).chain(0..30) {
+            let body = serde_json::json!({ "id": id, "email": "ada@example.com" });
+            sandbox.publish(message(format!("booking-{id}"), &body));
+        }
+        let replicas = deployment.start(|inbox| {
+            configure(inbox, &mailer).source("requests", sandbox.broker.queue("orders"))
+        });
+        // The outage begins while a step is being recorded.
+        let replicas = deployment.interrupt("inbox_steps", replicas).await;
+        let confirmed = "inbox_processed_messages WHERE consumer_name = 'mail'";
+        sandbox.until_count(30, confirmed).await;
+        deployment.finish(replicas).await;
+
+        assert_eq!(sandbox.count("bookings").await, 30);
+        assert_eq!(mailer.keys.lock().unwrap().len(), 30);
+    }
 }
