@@ -19,6 +19,8 @@ mod fair_tenants;
 mod fan_out;
 mod first_start;
 mod formats;
+#[cfg(feature = "servers")]
+mod handler_recipes;
 mod identity;
 #[cfg(feature = "servers")]
 mod in_flight;
