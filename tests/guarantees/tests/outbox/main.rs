@@ -9,6 +9,8 @@ mod producer;
 #[cfg(feature = "servers")]
 mod brokers;
 #[cfg(feature = "servers")]
+mod charge_recipe;
+#[cfg(feature = "servers")]
 mod expiry_recipe;
 #[cfg(feature = "servers")]
 mod history;
