@@ -1,11 +1,17 @@
 //! The guide's recipes read messages in their producers' documented formats.
 
-use inbox_guarantees::{OrderPlaced, TestDatabase, bill, order};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use inbox_guarantees::{OrderPlaced, TestDatabase, assert_in_guide, bill, order};
 use inbox_runtime::extract::{Protobuf, RawBytes};
 use inbox_runtime::testing::{TestInbox, TestOutcome};
-use inbox_runtime::{Envelope, HandlerError, MessageId, Place, SourceConfig, Tx, inbox_handler};
+use inbox_runtime::{
+    BoxError, Envelope, HandlerError, MessageId, Place, SourceConfig, Tx, inbox_handler,
+};
 use serde_json::{Value, json};
 use sqlx::Sqlite;
+
+// From formats.md:
 
 fn mass_transit(source: SourceConfig) -> SourceConfig {
     source
@@ -53,8 +59,9 @@ fn debezium_outbox(source: SourceConfig) -> SourceConfig {
         .message_type("header:eventType")
 }
 
-fn debezium_changes(source: SourceConfig) -> SourceConfig {
-    let event = "payload:/payload"; // "payload:" with `schemas.enable=false`
+#[rustfmt::skip]
+fn debezium_changes(source: SourceConfig, schemas_enable: bool) -> SourceConfig {
+    let event = if schemas_enable { "payload:/payload" } else { "payload:" };
     let table = format!("{event}/source/schema|{event}/source/table");
     source
         .id(format!("({table}|key|{event}/source/lsn|{event}/op)"))
@@ -62,15 +69,29 @@ fn debezium_changes(source: SourceConfig) -> SourceConfig {
         .retries_vary(true)
 }
 
-#[test]
-fn the_guide_has_these_recipes() {
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/formats.md");
-    let items = include_str!("recipes.rs").split("\n\n");
-    let recipes = Vec::from_iter(items.filter(|item| item.contains(") -> SourceConfig {\n")));
-    assert_eq!(recipes.len(), 6);
-    for recipe in recipes {
-        assert!(guide.contains(recipe), "the guide differs from:\n{recipe}");
+#[rustfmt::skip]
+async fn with_body(envelope: Envelope) -> Result<Envelope, HandlerError> {
+    let name = envelope.text_at("/object").ok_or_else(|| HandlerError::reject("expected a reference"))?;
+    match download(&name).await? {
+        Some(body) => Ok(envelope.with_body(body)),
+        None => Err(HandlerError::reject(format!("the object {name:?} does not exist"))),
     }
+}
+
+// End of the guide's code.
+
+#[test]
+fn the_guide_has_this_code() {
+    assert_in_guide(include_str!("recipes.rs"));
+}
+
+/// Fails for the first five calls.
+async fn download(name: &str) -> Result<Option<Vec<u8>>, BoxError> {
+    static CALLS: AtomicU32 = AtomicU32::new(0);
+    if CALLS.fetch_add(1, Ordering::SeqCst) < 5 {
+        return Err("the store is down".into());
+    }
+    Ok(Some(json!({ "name": name }).to_string().into()))
 }
 
 const ID: &str = "5f0c1b52-7c0e-4d0b-9a57-0d6f3a1e8b24";
@@ -290,6 +311,41 @@ async fn a_debezium_outbox_record_takes_effect_once_with_or_without_a_schema() {
     assert_eq!(balance_after(debezium_outbox, &sent).await, 200);
 }
 
+/// A table, a row's id, an operation and a position in the log.
+type Change = (&'static str, i64, &'static str, i64);
+
+/// Returns the record that Debezium's PostgreSQL connector sends.
+fn change_event((table, id, op, lsn): Change, sent_at: i64, schemas_enable: bool) -> Envelope {
+    let convert = |payload: Value| {
+        // A key's schema precedes its values, and can be longer than an id.
+        let schema = json!({ "type": "struct", "name": "bank.".repeat(60) });
+        if schemas_enable {
+            format!(r#"{{"schema":{schema},"payload":{payload}}}"#)
+        } else {
+            payload.to_string()
+        }
+    };
+    let (row, is_delete) = (json!({ "id": id }), op == "d");
+    let event = json!({
+        "before": is_delete.then_some(&row),
+        "after": (!is_delete).then_some(&row),
+        "source": {
+            "connector": "postgresql",
+            "name": "bank",
+            "snapshot": if op == "r" { "true" } else { "false" },
+            "db": "bank",
+            "schema": "public",
+            "table": table,
+            "txId": 771,
+            "lsn": lsn,
+            "xmin": null,
+        },
+        "op": op,
+        "ts_ms": sent_at,
+    });
+    Envelope::new(convert(event)).key(convert(row))
+}
+
 #[tokio::test]
 async fn every_debezium_change_takes_effect_once_even_if_it_shares_its_position() {
     let changes = [
@@ -306,33 +362,31 @@ async fn every_debezium_change_takes_effect_once_even_if_it_shares_its_position(
         ("accounts", 2, "d", 400),
         ("accounts", 5, "c", 400),
     ];
-    let with_schema =
-        |payload: Value| json!({ "schema": { "type": "struct" }, "payload": payload });
-    let [sent, retries] = [1_798_761_600_000_i64, 1_798_761_660_000].map(|processed_at| {
-        changes.map(|(table, id, op, lsn)| {
-            let (row, is_delete) = (json!({ "id": id }), op == "d");
-            let event = json!({
-                "before": is_delete.then_some(&row),
-                "after": (!is_delete).then_some(&row),
-                "source": {
-                    "connector": "postgresql",
-                    "name": "bank",
-                    "snapshot": if op == "r" { "true" } else { "false" },
-                    "db": "bank",
-                    "schema": "public",
-                    "table": table,
-                    "txId": 771,
-                    "lsn": lsn,
-                    "xmin": null,
-                },
-                "op": op,
-                "ts_ms": processed_at,
-            });
-            Envelope::new(with_schema(event).to_string()).key(with_schema(row).to_string())
-        })
-    });
-    let applied = balance_after_retries(debezium_changes, &sent, &retries).await;
-    assert_eq!(applied, changes.len() as i64);
+    for schemas_enable in [true, false] {
+        let [sent, retries] = [1_798_761_600_000, 1_798_761_660_000]
+            .map(|sent_at| changes.map(|it| change_event(it, sent_at, schemas_enable)));
+        let recipe = |source| debezium_changes(source, schemas_enable);
+        let applied = balance_after_retries(recipe, &sent, &retries).await;
+        assert_eq!(applied, changes.len() as i64);
+    }
+}
+
+#[tokio::test]
+async fn debezium_changes_without_a_key_are_dead_letters_instead_of_duplicates() {
+    let sandbox = Sqlite::fresh(4).await;
+    let source = debezium_changes(SourceConfig::without_broker(), true);
+    let inbox = TestInbox::start(&sandbox.pool, |builder| {
+        builder
+            .source("orders", source.clone())
+            .register(changed::handler())
+    })
+    .await;
+    for id in [1, 2] {
+        let copied = change_event(("accounts", id, "c", 200), 0, true);
+        let outcome = inbox.deliver(Envelope::new(copied.payload)).await;
+        assert!(matches!(outcome, TestOutcome::DeadLetter(_)), "{outcome:?}");
+    }
+    assert_eq!(sandbox.balance("acc-1").await, 0);
 }
 
 #[tokio::test]
@@ -360,4 +414,93 @@ async fn enum_tags_select_handlers_and_raw_bytes_are_not_decoded() {
         balance_after(|source| source.message_type(places.clone()), &sent).await,
         456
     );
+}
+
+#[cfg(feature = "servers")]
+mod slow {
+    use inbox_guarantees::deployment::Deployment;
+    use inbox_runtime::InboxBuilder;
+    use sqlx::Postgres;
+
+    use super::*;
+
+    /// A source's name, its recipe, and its producer's message for an event's number and an attempt to send it.
+    type Format = (
+        &'static str,
+        fn(SourceConfig) -> SourceConfig,
+        fn(i64, i64) -> Envelope,
+    );
+
+    fn sent(body: &Value) -> Envelope {
+        Envelope::new(body.to_string())
+    }
+
+    const FORMATS: [Format; 7] = [
+        ("mass_transit", mass_transit, |n, attempt| {
+            let headers = json!({ "MT-Activity-Id": attempt });
+            sent(&json!({ "messageId": n, "messageType": ["Order"], "headers": headers }))
+        }),
+        ("spring", spring_amqp, |n, _| {
+            sent(&body())
+                .id(n.to_string())
+                .header("__TypeId__", "Order")
+        }),
+        ("event_bridge", event_bridge, |n, attempt| {
+            let detail = json!({ "event_id": n });
+            sent(
+                &json!({ "id": attempt, "source": "shop", "detail-type": "Order", "detail": detail }),
+            )
+        }),
+        ("s3", s3, |n, _| {
+            let s3 =
+                json!({ "bucket": { "name": "scans" }, "object": { "key": "a", "sequencer": n } });
+            sent(&json!({ "Records": [{ "eventSource": "aws:s3", "s3": s3 }] }))
+        }),
+        ("outbox", debezium_outbox, |n, _| {
+            let record = sent(&json!(body().to_string()));
+            record
+                .header("id", n.to_string())
+                .header("eventType", "Order")
+        }),
+        (
+            "changes",
+            |source| debezium_changes(source, true),
+            |n, attempt| change_event(("accounts", n % 2, "u", n / 2), attempt, true),
+        ),
+        (
+            "reference",
+            |source| source.id("property").transform(with_body),
+            |n, _| sent(&json!({ "object": n.to_string() })).id(n.to_string()),
+        ),
+    ];
+
+    #[inbox_handler(consumer = "billing")]
+    async fn record(_: Value, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+        let insert = sqlx::query("INSERT INTO events VALUES (split_part($1, '/', 1))");
+        insert.bind(id.as_str()).execute(tx).await?;
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_backlog_in_each_format_takes_effect_once_through_an_outage() {
+        let deployment = Deployment::new("CREATE TABLE events (format text)").await;
+        let sandbox = &deployment.sandbox;
+        for (name, _, message) in FORMATS {
+            for attempt in [1, 2] {
+                (0..10).for_each(|n| sandbox.broker.publish(name, message(n, attempt)));
+            }
+        }
+        let replica = |mut inbox: InboxBuilder<Postgres>| {
+            for (name, recipe, _) in FORMATS {
+                let source = SourceConfig::new(sandbox.broker.queue(name));
+                inbox = inbox.source(name, recipe(source).id_scope(name));
+            }
+            inbox.register(record::handler())
+        };
+        deployment.run("events", replica).await;
+
+        assert_eq!(sandbox.dead_letter_texts().await, [""; 0]);
+        let counts = "SELECT count(*)::text FROM events GROUP BY format";
+        assert_eq!(sandbox.texts(counts).await, ["10"; FORMATS.len()]);
+    }
 }
