@@ -175,7 +175,8 @@ mod slow {
             start(pools.into(), std::future::pending()).await.unwrap()
         };
         let consume = async |(inboxes, _running): (Inboxes, JoinSet<ShutdownReport>)| {
-            for message in backlog() {
+            // One copy for each replica. A later one would hide a message that the outage has lost.
+            for message in backlog().take(30) {
                 eventually("the message can be acked", || async {
                     let outcome = route(&inboxes, message.clone()).await.unwrap();
                     !matches!(outcome, Outcome::Retry(_))
