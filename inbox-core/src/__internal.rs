@@ -15,7 +15,7 @@ pub use crate::handler::outcome::{CallError, HandlerOutcome};
 pub use crate::handler::registration::{HandlerOn, SameDatabase};
 pub use crate::handler::spec::{BatchLimits, HandlerSpec, Mode};
 pub use crate::handler::state::{StateMap, StateRequirement};
-pub use crate::handler::steps::{StepRequest, StepResult, lend_tx, worker_steps};
+pub use crate::handler::steps::{StepRequest, StepResult, StepStart, lend_tx, worker_steps};
 pub use crate::message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, IdProblem, InvalidConsumerName,
     InvalidDocument, MAX_CREATED_AHEAD, MAX_ID_BYTES, PayloadHash, StoredId,

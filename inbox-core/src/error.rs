@@ -22,8 +22,8 @@ pub type BoxError = Box<dyn Error + Send + Sync + 'static>;
 ///
 /// The `?` operator converts any error into a `HandlerError`, and the message is then retried according to the retry
 /// policy. Use [`retry_after`](Self::retry_after) to wait longer, [`postpone`](Self::postpone) to wait without counting
-/// an attempt, [`too_early`](Self::too_early) to let later messages pass, or [`reject`](Self::reject) to dead-letter
-/// the message.
+/// an attempt, [`throttled`](Self::throttled) to hold back a rate limit, [`too_early`](Self::too_early) to let later
+/// messages pass, or [`reject`](Self::reject) to dead-letter the message.
 ///
 /// Any owned value that converts into [`BoxError`] converts into this type, including `anyhow::Error`,
 /// `eyre::Report` and strings. Like the first two, it therefore cannot implement [`Error`] itself. It dereferences to
@@ -104,6 +104,8 @@ pub enum ErrorAction {
     Reject,
     /// Like `RetryAfter`, but later messages with the same ordering key pass. See [`HandlerError::too_early`].
     TooEarly(Duration),
+    /// Like `Postpone`, and also holds back the rate limit with this name. See [`HandlerError::throttled`].
+    Throttle(&'static str, Duration),
 }
 
 impl HandlerError {
@@ -177,6 +179,26 @@ impl HandlerError {
         source.into().marked(ErrorAction::Postpone(delay))
     }
 
+    /// Creates an error for a service that has asked its callers to wait, for example with `Retry-After`.
+    ///
+    /// When a handler returns this error, the rate limit named `limit` gives out no permits for `delay`, in any process.
+    /// The message is [postponed](Self::postpone) for that time, so no attempt is counted. If the limit was not
+    /// declared, the attempt fails instead. From a dead-letter hook or a transform, the error only postpones.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # use std::time::Duration;
+    /// let error = HandlerError::throttled("provider", Duration::from_secs(20));
+    /// assert_eq!(error.delay(), Some(Duration::from_secs(20)));
+    /// ```
+    #[must_use]
+    pub fn throttled(limit: &'static str, delay: Duration) -> Self {
+        let text = format!("the service behind the rate limit `{limit}` asked for a wait");
+        Self::from(text).marked(ErrorAction::Throttle(limit, delay))
+    }
+
     /// Creates an error that dead-letters the message immediately, regardless of `max_attempts`.
     ///
     /// Use it when the message can never succeed.
@@ -204,7 +226,8 @@ impl HandlerError {
         match self.0.0.action {
             ErrorAction::RetryAfter(delay)
             | ErrorAction::TooEarly(delay)
-            | ErrorAction::Postpone(delay) => Some(delay),
+            | ErrorAction::Postpone(delay)
+            | ErrorAction::Throttle(_, delay) => Some(delay),
             ErrorAction::Retry | ErrorAction::Reject => None,
         }
     }

@@ -37,7 +37,8 @@ use crate::tx::Tx;
 /// # #[derive(serde::Deserialize)] struct Order { id: i64 }
 /// async fn mark_failed(failed: FailedMessage<'_>, tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
 ///     let order: Order = failed.decode()?;
-///     sqlx::query("UPDATE orders SET status = 'failed' WHERE id = $1").bind(order.id).execute(&mut *tx).await?;
+///     let update = sqlx::query("UPDATE orders SET status = 'failed' WHERE id = $1 AND status = 'pending'");
+///     update.bind(order.id).execute(&mut *tx).await?;
 ///     Ok(())
 /// }
 /// # let _: &dyn DeadLetterHook<Postgres> = &mark_failed;

@@ -9,10 +9,12 @@ use std::fmt;
 use std::future::pending;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep_until;
 
 use super::extract::IdempotencyKey;
 use crate::database::Database;
@@ -76,14 +78,29 @@ impl fmt::Debug for StepResult {
 /// A request from [`Steps`] to its worker. A worker that drops a request must also drop the handler.
 #[derive(Debug)]
 pub enum StepRequest<Db: Database> {
-    /// Asks for the stored result of the named step. A reply of `None` allows the call.
-    Start(String, oneshot::Sender<Option<StepResult>>),
+    /// Asks whether the named step may make its call. The second name is that of its rate limit.
+    Start(String, Option<String>, oneshot::Sender<StepStart>),
+    /// Reports that the named step has failed or was dropped.
+    Stop(String),
     /// Stores the result of a step. The reply is the result that the handler must use.
     Store(String, StepResult, oneshot::Sender<StepResult>),
     /// Fails the attempt with this error message.
     Fail(String),
     /// Asks for the transaction, which contains the claim.
     Begin(oneshot::Sender<StepsTx<Db>>),
+}
+
+/// A worker's reply to [`StepRequest::Start`].
+#[derive(Debug)]
+pub enum StepStart {
+    /// The step has this result, and makes no call.
+    Stored(StepResult),
+    /// The step makes its call immediately.
+    Call,
+    /// The step has a permit of its rate limit, and makes its call at this time.
+    CallAt(Instant),
+    /// The step has no permit yet, and asks again at this time.
+    AskAgainAt(Instant),
 }
 
 impl<Db: Database> Steps<Db> {
@@ -129,6 +146,20 @@ impl<Db: Database> Steps<Db> {
         T: Serialize + DeserializeOwned,
         Call: Future<Output = Result<T, E>>,
     {
+        self.run_under(None, name, call).await
+    }
+
+    /// Runs a step, under the rate limit with the name `limit` if there is one.
+    pub(super) async fn run_under<T, E, Call>(
+        &self,
+        limit: Option<&str>,
+        name: &str,
+        call: impl FnOnce(String) -> Call,
+    ) -> Result<T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        Call: Future<Output = Result<T, E>>,
+    {
         let Link::Worker(worker) = &self.link else {
             return call(self.key.step(name)).await;
         };
@@ -144,14 +175,14 @@ impl<Db: Database> Steps<Db> {
             )
             .await;
         }
-        let Some(guard) = NameGuard::new(&self.names, name) else {
+        let Some(guard) = NameGuard::new(&self.names, worker, name) else {
             return fail(
                 "is run twice; give each call a unique name, and in a loop include the item's id in it"
                     .to_owned(),
             )
             .await;
         };
-        let result = match ask(worker, |reply| StepRequest::Start(name.to_owned(), reply)).await {
+        let result = match start(worker, name, limit).await {
             Some(stored) => stored,
             None => {
                 let json = serde_json::to_vec(&call(self.key.step(name)).await?);
@@ -257,7 +288,8 @@ impl<Db: Database> Steps<Db> {
         }
     }
 
-    /// Creates steps for calling a handler in a unit test. Every step makes its call, and no result is stored.
+    /// Creates steps for calling a handler in a unit test. Every step makes its call immediately, and no result is
+    /// stored.
     ///
     /// Await the returned future after the handler to get `tx` back.
     ///
@@ -304,6 +336,26 @@ pub fn lend_tx<Db: Database>(
     StepsTx(Box::new(guard))
 }
 
+/// Returns the step's stored result, or `None` as soon as it may make its call.
+async fn start<Db: Database>(
+    worker: &mpsc::UnboundedSender<StepRequest<Db>>,
+    name: &str,
+    limit: Option<&str>,
+) -> Option<StepResult> {
+    loop {
+        let request = |reply| StepRequest::Start(name.to_owned(), limit.map(str::to_owned), reply);
+        match ask(worker, request).await {
+            StepStart::Stored(result) => return Some(result),
+            StepStart::Call => return None,
+            StepStart::CallAt(time) => {
+                sleep_until(time.into()).await;
+                return None;
+            }
+            StepStart::AskAgainAt(time) => sleep_until(time.into()).await,
+        }
+    }
+}
+
 /// Never returns if the worker does not reply.
 async fn ask<Db: Database, T>(
     worker: &mpsc::UnboundedSender<StepRequest<Db>>,
@@ -318,16 +370,23 @@ async fn ask<Db: Database, T>(
 }
 
 /// Reserves the name of a running step. It is released if the step fails or is dropped, so the handler can retry it.
-struct NameGuard<'s> {
+struct NameGuard<'s, Db: Database> {
     names: &'s Mutex<BTreeSet<String>>,
+    worker: &'s mpsc::UnboundedSender<StepRequest<Db>>,
     name: &'s str,
 }
 
-impl<'s> NameGuard<'s> {
-    fn new(names: &'s Mutex<BTreeSet<String>>, name: &'s str) -> Option<Self> {
-        lock(names)
-            .insert(name.to_owned())
-            .then(|| Self { names, name })
+impl<'s, Db: Database> NameGuard<'s, Db> {
+    fn new(
+        names: &'s Mutex<BTreeSet<String>>,
+        worker: &'s mpsc::UnboundedSender<StepRequest<Db>>,
+        name: &'s str,
+    ) -> Option<Self> {
+        lock(names).insert(name.to_owned()).then(|| Self {
+            names,
+            worker,
+            name,
+        })
     }
 
     const fn keep(self) {
@@ -335,9 +394,10 @@ impl<'s> NameGuard<'s> {
     }
 }
 
-impl Drop for NameGuard<'_> {
+impl<Db: Database> Drop for NameGuard<'_, Db> {
     fn drop(&mut self) {
         lock(self.names).remove(self.name);
+        let _ = self.worker.send(StepRequest::Stop(self.name.to_owned()));
     }
 }
 

@@ -185,6 +185,7 @@ pub(super) fn narrowed(mut status: Status, name: &str, consumer: &ConsumerStatus
     status
         .processes
         .retain(|process| process.consumers.iter().any(|it| it == name));
+    status.rate_limits.retain(|it| it.consumer == name);
     status.unreported_consumers.retain(|it| it == name);
     status.consumers = [(name.to_owned(), consumer.clone())].into();
     status

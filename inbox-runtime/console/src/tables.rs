@@ -313,6 +313,17 @@ pub(super) fn rejected(status: &Status) -> Table {
     Table::new("Rejected requests", "None.", rows)
 }
 
+pub(super) fn rate_limits(status: &Status) -> Table {
+    let rows = status.rate_limits.iter().map(|limited| {
+        [
+            ("limit", Cell::text(&limited.name)),
+            ("consumer", Cell::text(&limited.consumer)),
+            ("longest wait", Cell::Span(limited.wait)),
+        ]
+    });
+    Table::new("Waiting for rate limits", "None.", rows)
+}
+
 pub(super) fn processes(status: &Status) -> Table {
     let rows = status.processes.iter().map(|process| {
         let joined = |names: Vec<&str>| Cell::text(names.join(", "));

@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use super::handlers::HandlerStatus;
-use crate::db::OutboxSize;
-use crate::observe::{AlertKind, Histogram};
+use crate::db::{OutboxSize, RateLimitWait};
+use crate::observe::{AlertDetail, AlertKind, Histogram};
 use crate::reports::estimate::Trend;
 use crate::reports::fleet::{Consumer, Fleet, Reader};
 use crate::reports::history::Bucket;
@@ -49,6 +49,29 @@ pub(super) fn explain_behind(
         _ => format!("it {}", describe(name, consumer, since, hour)),
     };
     Some(format!("{count} messages {place} ({work}); {cause}"))
+}
+
+/// Gives an alert the `explanation` of its consumer's backlog, if there is one, and names the limit that it waits for.
+pub(super) fn explain_rate_limit(
+    detail: &mut AlertDetail,
+    explanation: Option<&String>,
+    limited: Option<&RateLimitWait>,
+) {
+    let waiting = limited.map(|RateLimitWait { name, wait, .. }| match wait.as_secs() {
+        0 => format!("its steps wait for the rate limit `{name}`"),
+        _ => format!(
+            "its messages wait up to {} for the rate limit `{name}`",
+            span(*wait)
+        ),
+    });
+    let causes = Vec::from_iter(waiting.iter().chain(explanation).map(String::as_str));
+    detail.cause = (!causes.is_empty()).then(|| causes.join("; "));
+    detail.remedy = limited.map(|RateLimitWait { consumer, .. }| {
+        format!(
+            "if the service allows more calls, raise the rate, and then run `inbox waiting retry --all --consumer \
+             {consumer}`"
+        )
+    });
 }
 
 /// Returns the inline consumer that sets a source's pace: one that has stopped, or else the busiest.

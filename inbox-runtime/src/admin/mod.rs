@@ -59,9 +59,9 @@ pub use status::{ProcessState, ProcessStatus, Status};
 pub use crate::db::{
     AuditEntry, BlockedKey, BlockingSession, DeadLetterCause, DeadLetterDetails, DeadLetterEntry,
     DeadLetterId, DeadLetterReason, DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId,
-    OutboxSize, OutboxState, Partition, ProcessedEntry, ReassignReport, Reassignment, RecordKind,
-    RerunRecord, RerunRequest, ResendReport, Unfinished, UnknownReason, WaitingDetails,
-    WaitingEntry, WaitingId, WaitingState,
+    OutboxSize, OutboxState, Partition, ProcessedEntry, RateLimitWait, ReassignReport,
+    Reassignment, RecordKind, RerunRecord, RerunRequest, ResendReport, Unfinished, UnknownReason,
+    WaitingDetails, WaitingEntry, WaitingId, WaitingState,
 };
 pub use crate::observe::{IgnoredMessages, LastError, RejectedRequests};
 pub use crate::reports::documents::MessageCounts;

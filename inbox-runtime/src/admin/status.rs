@@ -7,10 +7,12 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
+use super::behind::explain_rate_limit;
 use super::locked::unless_locked;
 use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats};
 use crate::db::{
-    BlockingSession, ConsumerRow, InboxDatabase, Report, ReportRows, Timestamped, Unfinished,
+    BlockingSession, ConsumerRow, InboxDatabase, RateLimitWait, Report, ReportRows, Timestamped,
+    Unfinished,
 };
 use crate::observe::{Alert, AlertKind, IgnoredMessages, RejectedRequests};
 use crate::reports::documents::{ProcessReport, TablesReport};
@@ -60,6 +62,8 @@ pub struct Status {
     /// The requests that the webhooks of those processes have rejected, by source and status. They raise no alert,
     /// because a stranger can send them.
     pub rejected: Vec<RejectedRequests>,
+    /// The rate limits that consumers are waiting for, the longest wait first.
+    pub rate_limits: Vec<RateLimitWait>,
     /// The number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
     /// When the rows behind `unfinished`, the [due](ConsumerStatus::due) messages and their alerts were counted, by the
@@ -217,7 +221,9 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             .await?;
         for (name, consumer) in &mut activity.consumers {
             consumer.oldest = facts.oldest(name);
-            if consumer.state == ConsumerState::Running && facts.overdue(name).is_some() {
+            if consumer.state == ConsumerState::Running && facts.is_behind_a_rate_limit(name) {
+                consumer.state = ConsumerState::Behind;
+            } else if consumer.state == ConsumerState::Running && facts.overdue(name).is_some() {
                 consumer.state = ConsumerState::Overdue;
             }
         }
@@ -245,6 +251,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             unused_subscriptions: Vec::new(),
             ignored: ignored(&reports),
             rejected: rejected(&reports),
+            rate_limits: counts.rate_limits.clone(),
             unfinished: counts.unfinished,
             counted_at: counts.counted_at,
             consumers: activity.consumers,
@@ -269,12 +276,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         found.extend(self.consumer_alerts(records, &facts.running()).await?);
         let mut alerts = judge(facts, found);
         for alert in alerts.iter_mut().filter(|it| it.kind == AlertKind::Behind) {
-            let explanation = alert
-                .subject
-                .consumer
-                .as_ref()
-                .and_then(|it| behind.get(it));
-            alert.detail.cause = explanation.cloned();
+            let consumer = alert.subject.consumer.as_deref().unwrap_or_default();
+            explain_rate_limit(
+                &mut alert.detail,
+                behind.get(consumer),
+                facts.rate_limit_of(consumer),
+            );
         }
         self.explain_dead_letters(&mut alerts, facts.counts)
             .boxed()

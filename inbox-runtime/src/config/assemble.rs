@@ -14,7 +14,7 @@ use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
 #[cfg(feature = "webhooks")]
 use crate::brokers::webhooks::Webhook;
-use crate::context::{Context, Exclusive, Sessions};
+use crate::context::{Context, Exclusive, RateLimits, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, MAX_LOCK_WAIT, SessionConfig, Subscriptions};
 use crate::direct::Processor;
 use crate::dispatch::{Backlog, Breakers, Dispatcher, DueRows, Job, LaneBacklog, Queue};
@@ -146,6 +146,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         state: config.state,
         classifiers: config.classifiers,
         propagated_headers: config.propagated_headers,
+        rate_limits: RateLimits::new(config.rate_limits),
         sessions: Sessions::new(
             config.pool.clone(),
             Arc::clone(&session_config),

@@ -22,7 +22,7 @@ use crate::inbox::Inbox;
 use crate::observe::{Propagator, Traces};
 use crate::one_or_many::OneOrMany;
 use crate::settings::{
-    CircuitBreaker, Durability, IntoSourceConfig, RelayPolicy, Retention, RetryPolicy,
+    CircuitBreaker, Durability, IntoSourceConfig, Rate, RelayPolicy, Retention, RetryPolicy,
 };
 
 impl<Db: InboxDatabase> Inbox<Db> {
@@ -501,6 +501,29 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// ```
     pub fn calls_in_flight(mut self, consumer: impl Into<String>, calls: usize) -> Self {
         self.config.calls_in_flight.insert(consumer.into(), calls);
+        self
+    }
+
+    /// Declares a rate limit that steps can [wait for](crate::Steps::limited), or replaces the rate of that name.
+    ///
+    /// All processes that use the same inbox tables share the limit by its name, whatever their consumers are. While
+    /// they disagree about the rate, as during a deploy, the calls stay below the highest one. There are no limits by
+    /// default. See [Rate limits](crate::guide::external_calls#rate-limits) in the guide.
+    ///
+    /// [`build`](Self::build) fails if the [rate](Rate::new) is out of range, or if `name` is blank or longer than
+    /// 255 bytes.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use inbox_runtime::config::Rate;
+    ///
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.rate_limit("provider", Rate::per_second(10));
+    /// # }
+    /// ```
+    pub fn rate_limit(mut self, name: impl Into<String>, rate: Rate) -> Self {
+        self.config.rate_limits.insert(name.into(), rate);
         self
     }
 

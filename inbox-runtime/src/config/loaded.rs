@@ -10,7 +10,7 @@ use serde::de::{self, Deserializer, Unexpected, Visitor};
 
 use super::values::Config;
 use crate::db::InboxDatabase;
-use crate::settings::Durability;
+use crate::settings::{Durability, Rate};
 use crate::wording::parse_duration;
 
 /// Settings that are loaded with serde, for [`InboxBuilder::settings`](crate::InboxBuilder::settings).
@@ -51,6 +51,7 @@ pub struct InboxSettings {
     retry: RetrySettings,
     circuit_breaker: Option<BreakerSettings>,
     retention: RetentionSettings,
+    rate_limits: BTreeMap<String, RateSetting>,
     sources: BTreeMap<String, SourceSettings>,
     consumers: BTreeMap<String, ConsumerSettings>,
 }
@@ -147,6 +148,9 @@ impl InboxSettings {
         set(&mut retention.processed, loaded.processed.map(|it| it.0));
         set(&mut retention.stored, loaded.stored.map(|it| it.0));
         set(&mut retention.sent, loaded.sent.map(|it| it.0));
+        for (name, RateSetting(rate)) in self.rate_limits {
+            config.rate_limits.insert(name, rate);
+        }
         for (name, source) in self.sources {
             if let Some(Period(window)) = source.redelivery_window {
                 config.redelivery_windows.insert(name, window);
@@ -255,6 +259,29 @@ impl Visitor<'_> for TimeVisitor {
         parse_duration(text)
             .map(Time)
             .ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RateSetting(Rate);
+
+impl<'de> Deserialize<'de> for RateSetting {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_str(RateVisitor).map(Self)
+    }
+}
+
+struct RateVisitor;
+
+impl Visitor<'_> for RateVisitor {
+    type Value = Rate;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(r#"a whole number of calls and a period, such as "10/s", "600/m", "5000/h" or "100/10s""#)
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Rate, E> {
+        Rate::parse(text).ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
     }
 }
 

@@ -16,6 +16,6 @@ pub use loaded::InboxSettings;
 
 pub use crate::one_or_many::OneOrMany;
 pub use crate::settings::{
-    CircuitBreaker, Durability, Partitions, PurgePolicy, Retention, RetryPolicy,
+    CircuitBreaker, Durability, Partitions, PurgePolicy, Rate, Retention, RetryPolicy,
 };
 pub use crate::wording::parse_duration;

@@ -19,7 +19,7 @@ use crate::context::SessionLimits;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
 use crate::records::DatabaseRisks;
-use crate::settings::{DIRECT, Durability, Settings, SourceConfig};
+use crate::settings::{DIRECT, Durability, Rate, Settings, SourceConfig};
 
 const DEFAULT_PREFETCH_PER_WORKER: usize = 32;
 
@@ -59,6 +59,7 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) concurrency: Option<usize>,
     pub(super) consumer_concurrency: IndexMap<String, usize>,
     pub(super) calls_in_flight: IndexMap<String, usize>,
+    pub(super) rate_limits: IndexMap<String, Rate>,
     pub(super) consumer_settings: Vec<(String, SpecOverride)>,
     pub(super) prefetch: Option<usize>,
     /// From loaded settings, which override each source's own value.
@@ -102,6 +103,7 @@ impl<Db: InboxDatabase> Config<Db> {
             concurrency: None,
             consumer_concurrency: IndexMap::new(),
             calls_in_flight: IndexMap::new(),
+            rate_limits: IndexMap::new(),
             consumer_settings: Vec::new(),
             prefetch: None,
             redelivery_windows: IndexMap::new(),

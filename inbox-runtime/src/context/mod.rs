@@ -2,6 +2,7 @@
 
 mod classifiers;
 mod exclusive;
+mod rate_limits;
 mod sessions;
 mod tasks;
 mod write_pause;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
+pub(crate) use self::rate_limits::{LimitReply, LimitRequest, Queued, RateLimit, RateLimits};
 pub(crate) use self::sessions::{SessionLimits, SessionPurpose, Sessions, Slot};
 pub(crate) use self::tasks::{is_busy, is_outage};
 use crate::barrier::{Barrier, try_commit};
@@ -38,6 +40,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) state: StateMap,
     pub(crate) classifiers: Classifiers,
     pub(crate) propagated_headers: Vec<String>,
+    pub(crate) rate_limits: RateLimits,
 
     pub(crate) pool: Pool<Db>,
     pub(crate) sessions: Sessions<Db>,

@@ -97,10 +97,11 @@ pub use tables::outbox::{OutboxSize, OutboxState, ResendReport};
 pub use tables::partitions::Partition;
 pub(crate) use tables::partitions::{Coverage, period_start};
 pub(crate) use tables::position::{FullPolls, Position};
+pub use tables::rate_limits::RateLimitWait;
 pub(crate) use tables::relay::{RelayRow, RelayRows};
 pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
-pub(crate) use tables::steps::{StepLease, StepState, StepWrite};
+pub(crate) use tables::steps::{StepKey, StepLease, StepState, StepWrite};
 pub(crate) use tables::stored::{
     Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
     REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions,
@@ -118,6 +119,7 @@ pub use values::dead_letter::{
 pub use values::failure_text::FailureText;
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
+pub(crate) use values::permits::{MAX_PATIENCE, PermitRequest, Turn};
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};
 pub(crate) use values::status::MessageStatus;
 pub(crate) use values::tenant::UNKNOWN_TENANT;

@@ -124,10 +124,25 @@ pub(super) fn failure_of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerErr
         ErrorAction::RetryAfter(delay) => FailureKind::Handler(Some(delay)),
         ErrorAction::TooEarly(delay) => FailureKind::TooEarly(delay),
         ErrorAction::Postpone(delay) => FailureKind::Postponed(delay),
+        ErrorAction::Throttle(limit, delay) => match cx.rate_limits.get(limit) {
+            Ok(_) => FailureKind::Throttled(limit, delay),
+            Err(unknown) => return Failure::bug(unknown),
+        },
         ErrorAction::Reject => FailureKind::Rejected,
         _ => FailureKind::Handler(None),
     };
     Failure::new(kind, error.inner())
+}
+
+/// Returns the rate limit that an error holds back, and for how long. [`interpret`] reports a classifier's panic.
+pub(super) fn throttle_of<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    error: &HandlerError,
+) -> Option<(&'static str, Duration)> {
+    match catch_unwind(AssertUnwindSafe(|| cx.classifiers.action(error))) {
+        Ok(ErrorAction::Throttle(limit, delay)) => Some((limit, delay)),
+        _ => None,
+    }
 }
 
 fn panic_text(panic: &(dyn Any + Send)) -> String {

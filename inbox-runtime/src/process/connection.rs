@@ -115,6 +115,10 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         }
     }
 
+    pub(super) fn is_direct(&self) -> bool {
+        self.purpose == SessionPurpose::Direct
+    }
+
     /// Returns `false` for a direct call, and once the shutdown has begun.
     pub(super) fn waits_out_outages(&self) -> bool {
         self.purpose != SessionPurpose::Direct && !self.cx.stop.is_cancelled()

@@ -9,7 +9,7 @@ use super::outcome::{Cause, Fault, Finished, Outcome};
 pub(super) const fn of_failure(failure: &Failure) -> Option<&'static str> {
     Some(match (failure.kind, failure.cause) {
         (_, Some(ErrorClass::Transient)) => "conflict",
-        (FailureKind::Postponed(_), _) => return None,
+        (FailureKind::Postponed(_) | FailureKind::Throttled(..), _) => return None,
         (FailureKind::Rejected, _) => "rejected",
         (FailureKind::Undecodable, _) => "undecodable",
         (FailureKind::Configuration, _) => "configuration",

@@ -84,6 +84,8 @@ pub(super) enum FailureKind {
     Escaped,
     /// The handler wants to wait without spending an attempt.
     Postponed(Duration),
+    /// Like `Postponed`, and the rate limit with this name must wait too.
+    Throttled(&'static str, Duration),
     /// The payload cannot be decoded.
     Undecodable,
     /// A handler's argument cannot be provided.
@@ -124,7 +126,9 @@ pub(super) fn classify(kind: FailureKind, cause: Option<ErrorClass>) -> Class {
         (_, FailureKind::Rejected) => Class::Rejected,
         (_, FailureKind::Escaped) => Class::Escaped,
         (_, FailureKind::Undecodable) => Class::Undecodable,
-        (_, FailureKind::Postponed(delay)) => Class::Postponed(delay.min(HandlerError::MAX_DELAY)),
+        (_, FailureKind::Postponed(delay) | FailureKind::Throttled(_, delay)) => {
+            Class::Postponed(delay.min(HandlerError::MAX_DELAY))
+        }
         (_, FailureKind::TooEarly(delay)) => Class::TooEarly(delay.min(HandlerError::MAX_DELAY)),
         (_, FailureKind::Handler(Some(delay))) => {
             Class::Retryable(Some(delay.min(HandlerError::MAX_DELAY)))
@@ -236,6 +240,7 @@ mod tests {
             (Kind::Escaped,                      None,            Escaped),
             (Kind::Undecodable,                  None,            Undecodable),
             (Kind::Postponed(Duration::MAX),     Some(Statement), Postponed(max)),
+            (Kind::Throttled("sms", max),        None,            Postponed(max)),
             (Kind::Configuration,                None,            Infrastructure(Fault::Configuration)),
             (Kind::Infrastructure,               Some(Statement), Infrastructure(Fault::OwnStatement)),
         ];

@@ -14,6 +14,7 @@ mod handler;
 mod message;
 mod outcome;
 mod pipeline;
+mod rate_limit;
 mod recover;
 mod report;
 mod sharing;

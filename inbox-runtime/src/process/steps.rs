@@ -5,27 +5,36 @@
 //! real claim, as for any other handler.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use inbox_core::__internal::{PayloadHash, StepResult};
+use futures_util::FutureExt as _;
+use inbox_core::__internal::{PayloadHash, StepResult, StepStart};
+use inbox_core::HandlerError;
 
 use super::connection::Connection;
 use super::failure::Abort;
 use super::group::Group;
 use super::message::Message;
-use super::outcome::Retry;
+use super::outcome::{Cause, Fault, Retry};
+use super::rate_limit::{self, Waits};
 use super::report::{commit_failed, infrastructure, statement};
 use super::suspended::{Request, Suspended};
 use super::taken_id::TakenBy;
 use crate::backoff;
 use crate::connection::with_timeout;
+use crate::context::{LimitRequest, RateLimit};
 use crate::db::{
-    ClaimKey, Difference, InboxDatabase, Session, StepLease, StepState, StepWrite, is_held_up,
+    ClaimKey, Difference, FailureText, InboxDatabase, Session, StepKey, StepLease, StepState,
+    StepWrite, Turn, is_held_up,
 };
 use crate::observe::FailPoint;
 
 /// How many times storing a result may fail while the database accepts connections and writes.
 const MAX_STORE_FAILURES: u32 = 3;
+
+/// A permit expires after this long, or after one interval if that is longer. Otherwise, all the steps that a stalled
+/// database has held up would call together.
+const PERMIT_LIFETIME: Duration = Duration::from_millis(500);
 
 /// Rolls back the trial claim, and runs the handler until it asks for its transaction or returns.
 pub(super) async fn run_steps<Db: InboxDatabase>(
@@ -38,18 +47,30 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     conn.release();
     let (handler, member) = group.first();
     let mut suspended = Suspended::new(cx, handler, member.incoming(cx, handler)).await;
+    // Nothing tells whether a direct call comes back from a wait, and its caller would never get a turn.
+    let has_waited = member.message.uncounted_try() > 1 || conn.is_direct();
+    let (consumer, workers) = (
+        handler.spec.consumer,
+        handler.counters.activity.workers.limit,
+    );
     let mut calls = Calls {
         conn,
         message: &member.message,
         key: member.key(handler),
         lease: StepLease::new(cx.settings.lease),
         leased: BTreeSet::new(),
+        stopped: BTreeSet::new(),
+        waits: Waits::new(consumer, workers, has_waited),
         is_held_up: false,
     };
     let served = calls.serve(&mut suspended).await;
     // A handler that goes on to its transaction has dealt with a step's error, which does not explain a later one.
     if suspended.has_ended() {
         suspended.unfinished_steps = calls.leased.iter().cloned().collect();
+    }
+    // Other calls would go on while the handler's error waits for its transaction.
+    if let Some((limit, time)) = suspended.throttle(cx) {
+        rate_limit::hold(calls.conn, consumer, limit, time).await;
     }
     // If this fails, the next attempt waits until the lease expires.
     let _ = calls.release().await;
@@ -62,7 +83,14 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         conn.aborted += 1;
         return Err(Retry::ABORTED.into());
     }
-    served.map(|()| suspended)
+    let Some((limit, delay)) = served? else {
+        return Ok(suspended);
+    };
+    let reason = FailureText::new(format_args!("a step waits for the rate limit `{limit}`"));
+    member.message.history.last_error = Some(reason);
+    Err(Retry::new(Cause::Postponed(Fault::NotReady))
+        .after(delay)
+        .into())
 }
 
 struct Calls<'w, 'cx, Db: InboxDatabase> {
@@ -72,12 +100,19 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
     lease: StepLease,
     /// The names of the leased steps.
     leased: BTreeSet<String>,
+    /// Those of them that are not running: their call has failed or was dropped, or they wait for another permit.
+    stopped: BTreeSet<String>,
+    waits: Waits<'cx>,
     /// Whether the last write has met a lock or a read-only server.
     is_held_up: bool,
 }
 
-impl<Db: InboxDatabase> Calls<'_, '_, Db> {
-    async fn serve(&mut self, suspended: &mut Suspended<Db>) -> Result<(), Abort<Db>> {
+impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
+    /// Serves the handler's requests. If it must wait for a rate limit in the database, returns its name and the delay.
+    async fn serve(
+        &mut self,
+        suspended: &mut Suspended<Db>,
+    ) -> Result<Option<(&'cx str, Duration)>, Abort<Db>> {
         let cx = self.conn.cx;
         let limit = cx.session_config.max_payload();
         // Early enough for one renewal to fail.
@@ -85,7 +120,21 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
         let mut renew_at = next_renewal();
         while let Some(request) = suspended.run(cx, renew_at).await {
             match request {
-                Request::Start(step, reply) => _ = reply.send(self.start(step).await?),
+                Request::Start(step, None, reply) => _ = reply.send(self.start(step).await?),
+                Request::Start(step, Some(name), reply) => match cx.rate_limits.get(&name) {
+                    Ok(limit) => {
+                        let start = self.start_limited(step, limit).boxed().await?;
+                        if let StepStart::CallAt(time) | StepStart::AskAgainAt(time) = start {
+                            suspended.excuse_until(time);
+                        }
+                        _ = reply.send(start);
+                    }
+                    Err(unknown) => suspended.fail(unknown),
+                },
+                Request::Stop(step) => {
+                    self.waits.remove(&step);
+                    self.stopped.extend(self.leased.contains(&step).then_some(step));
+                }
                 // Storing it would fail like an outage, which costs no attempt, so the call would repeat forever.
                 Request::Store(step, result, _) if result.json.len() as u64 > limit => suspended.fail(format!(
                     "the result of the step `{step}` is {} bytes as JSON, but the database accepts at most {limit}; \
@@ -102,18 +151,73 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 }
             }
             self.conn.release();
+            if suspended.is_running()
+                && self.leased.is_subset(&self.stopped)
+                && let Some(wait) = self
+                    .waits
+                    .postponement(!self.leased.is_empty(), cx.stop.is_cancelled())
+            {
+                return Ok(Some(wait));
+            }
         }
-        Ok(())
+        Ok(None)
     }
 
-    /// Returns the step's stored result, or leases the step and returns `None`.
-    async fn start(&mut self, step: String) -> Result<Option<StepResult>, Abort<Db>> {
+    /// Like [`start`](Self::start), but a step that would make its call first needs a permit.
+    async fn start_limited(
+        &mut self,
+        step: String,
+        limit: &'cx RateLimit,
+    ) -> Result<StepStart, Abort<Db>> {
+        self.waits.remove(&step);
+        let mut start = match self.waits.shared_ticket(limit) {
+            Some(due) => Some(StepStart::AskAgainAt(due)),
+            None => self.take_permit(limit, Some(&step)).await?,
+        };
+        if !matches!(start, Some(StepStart::AskAgainAt(_))) {
+            if let stored @ StepStart::Stored(_) = self.start(step.clone()).await? {
+                return Ok(stored);
+            }
+            // The lease can take long. A step that seemed to need no permit may have become free, too.
+            if !matches!(start, Some(StepStart::CallAt(time)) if time.elapsed() <= PERMIT_LIFETIME.max(limit.interval))
+            {
+                start = self.take_permit(limit, None).await?;
+            }
+        }
+        if let Some(StepStart::AskAgainAt(due)) = start {
+            self.stopped.extend(self.leased.get(&step).cloned());
+            self.waits.add(step, limit, due);
+        }
+        Ok(start.ok_or(Retry::INFRASTRUCTURE)?)
+    }
+
+    /// Asks a rate limit for a permit. If a `step` is named, returns `None` if that would make no call.
+    async fn take_permit(
+        &mut self,
+        limit: &RateLimit,
+        step: Option<&str>,
+    ) -> Result<Option<StepStart>, Retry> {
+        let step = step.map(|step| StepKey::new(self.key, step));
+        let request = LimitRequest::Take(self.waits.request(), step);
+        let reply = rate_limit::send(self.conn, limit, request).await?;
+        Ok(reply.map(|(turn, now)| match turn {
+            Turn::Permit(wait) => StepStart::CallAt(now + wait),
+            Turn::Ticket(wait) => StepStart::AskAgainAt(now + wait.min(HandlerError::MAX_DELAY)),
+        }))
+    }
+
+    /// Returns the step's stored result, or leases the step and allows its call.
+    async fn start(&mut self, step: String) -> Result<StepStart, Abort<Db>> {
+        self.stopped.remove(&step);
         let state = self.write("leasing a step", &step, None).await;
         // A lease whose commit is in doubt must be released too.
         if matches!(state, Ok(StepState::Leased) | Err(Retry::UNKNOWN_COMMIT)) {
             self.leased.insert(step);
         }
-        match state? {
+        let state = state?;
+        self.waits
+            .record_progress(matches!(state, StepState::Completed { .. }));
+        match state {
             StepState::Completed {
                 result,
                 payload_hash,
@@ -124,14 +228,14 @@ impl<Db: InboxDatabase> Calls<'_, '_, Db> {
                 if self.message.collides(difference).is_some() {
                     return Err(Abort::Collision(TakenBy::Step));
                 }
-                Ok(Some(result))
+                Ok(StepStart::Stored(result))
             }
             StepState::Leased => {
                 // A call cannot be undone, so a failover must keep the lease and the results that led to it.
                 let limit = self.conn.cx.settings.lease / 3;
                 let is_durable = self.conn.is_replicated(limit).await;
                 is_durable
-                    .then_some(None)
+                    .then_some(StepStart::Call)
                     .ok_or(Retry::UNKNOWN_COMMIT.into())
             }
             StepState::Busy => Err(Retry::IN_PROGRESS_ELSEWHERE.into()),

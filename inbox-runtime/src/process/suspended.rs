@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::__internal::{
-    CallError, HandlerFuture, StepRequest, StepResult, TxGuard, lend_tx, with_middleware,
-    worker_steps,
+    CallError, HandlerFuture, StepRequest, StepResult, StepStart, TxGuard, lend_tx,
+    with_middleware, worker_steps,
 };
 use inbox_core::extract::{IdempotencyKey, Incoming};
 use inbox_core::handler::StepsTx;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
-use super::call::{Interrupted, Returned, Unhandled, interpret, supervise};
+use super::call::{Interrupted, Returned, Unhandled, interpret, supervise, throttle_of};
 use super::failure::Failure;
 use super::handler::Registered;
 use crate::context::Context;
@@ -28,6 +28,8 @@ pub(super) struct Suspended<Db: InboxDatabase> {
     requests: mpsc::UnboundedReceiver<StepRequest<Db>>,
     /// The rest of the handler's timeout. The time that the worker spends on its requests does not count.
     pub(super) time_left: Duration,
+    /// The end of the waits for rate limits that have been added to `time_left`.
+    excused_until: Instant,
     /// The steps that had begun, and had no result, when the handler ended without asking for its transaction.
     pub(super) unfinished_steps: Vec<String>,
 }
@@ -41,7 +43,8 @@ enum State<Db: InboxDatabase> {
 
 /// A request from the handler to its worker.
 pub(super) enum Request {
-    Start(String, oneshot::Sender<Option<StepResult>>),
+    Start(String, Option<String>, oneshot::Sender<StepStart>),
+    Stop(String),
     Store(String, StepResult, oneshot::Sender<StepResult>),
     /// The deadline passed while the handler was still running.
     Time,
@@ -63,6 +66,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
             state,
             requests,
             time_left,
+            excused_until: Instant::now(),
             unfinished_steps: Vec::new(),
         })
     }
@@ -92,9 +96,10 @@ impl<Db: InboxDatabase> Suspended<Db> {
             self.time_left = self.time_left.saturating_sub(began.elapsed());
             match next {
                 Ok(Ok(None)) => return Some(Request::Time),
-                Ok(Ok(Some(StepRequest::Start(name, reply)))) => {
-                    return Some(Request::Start(name, reply));
+                Ok(Ok(Some(StepRequest::Start(name, limit, reply)))) => {
+                    return Some(Request::Start(name, limit, reply));
                 }
+                Ok(Ok(Some(StepRequest::Stop(name)))) => return Some(Request::Stop(name)),
                 Ok(Ok(Some(StepRequest::Store(name, result, reply)))) => {
                     return Some(Request::Store(name, result, reply));
                 }
@@ -104,6 +109,27 @@ impl<Db: InboxDatabase> Suspended<Db> {
                 Err(why) => self.state = State::Ended(Err(why)),
             }
         }
+    }
+
+    /// Keeps the time until `end` from counting toward the handler's timeout.
+    pub(super) fn excuse_until(&mut self, end: Instant) {
+        let start = self.excused_until.max(Instant::now());
+        self.time_left = self
+            .time_left
+            .saturating_add(end.saturating_duration_since(start));
+        self.excused_until = self.excused_until.max(end);
+    }
+
+    /// Returns the rate limit that the handler's error holds back, and for how long.
+    pub(super) fn throttle(&self, cx: &Context<Db>) -> Option<(&'static str, Duration)> {
+        match &self.state {
+            State::Ended(Ok(Err(CallError::Handler(error)))) => throttle_of(cx, error),
+            _ => None,
+        }
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        matches!(self.state, State::Running(_))
     }
 
     /// Drops the handler.

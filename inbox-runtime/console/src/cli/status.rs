@@ -49,6 +49,7 @@ impl Overview {
             tables::consumers(&status),
             tables::sources(&status),
             tables::unfinished(&status.unfinished),
+            tables::rate_limits(&status),
             tables::ignored(&status),
             tables::rejected(&status),
             tables::unused_subscriptions(&status),
@@ -97,6 +98,7 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
     let details = sections([
         tables::handlers(&consumer),
         tables::sources(&status),
+        tables::rate_limits(&status),
         timeline(&history),
         tables::causes(&causes),
         tables::blocked(&blocked),
@@ -121,6 +123,7 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
     output.value("consumer", consumer);
     output.value("record", settings);
     output.value("sources", status.sources);
+    output.value("rate_limits", status.rate_limits);
     output.value("history", history);
     output.value("causes", causes);
     output.value("blocked", blocked);

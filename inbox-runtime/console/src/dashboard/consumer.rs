@@ -82,6 +82,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
             (history)
             (section_if_any(&tables::subscriptions(status, &consumer)))
             (section_if_any(&tables::sources(status)))
+            (section_if_any(&tables::rate_limits(status)))
             (section_if_any(&tables::processes(status).without("sources up")))
             h2 { "Settings" }
             (record(&tables::consumer_records(&[found])))

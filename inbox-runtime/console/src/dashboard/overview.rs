@@ -46,6 +46,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
         (table(&consumers, |row| sparkline(&charts[row].1.minutes)))
         @if !charts.is_empty() { (legend()) }
         (section_if_any(&tables::sources(status)))
+        (section_if_any(&tables::rate_limits(status)))
         (section_if_any(&tables::ignored(status)))
         (section_if_any(&tables::rejected(status)))
         (section_if_any(&tables::audit_log(&changes)))

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use inbox_core::MessageId;
+
 use crate::config::values::Config;
 use crate::db::InboxDatabase;
 use crate::settings::{CircuitBreaker, Settings};
@@ -15,6 +17,7 @@ pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<S
     check_times(settings, problems);
     check_sizes(config, problems);
     check_pool(config, problems);
+    check_rate_limits(config, problems);
     problems.extend(settings.retention.problems());
     problems.extend(settings.retry.problems());
     problems.extend(settings.breaker.iter().flat_map(CircuitBreaker::problems));
@@ -133,6 +136,20 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
                 "{call} must be between 1 and the concurrency of {concurrency}"
             ));
         }
+    }
+}
+
+fn check_rate_limits<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
+    for (name, rate) in &config.rate_limits {
+        // The name is a key in a table, like an id.
+        let problem = match MessageId::new(name) {
+            Ok(_) => rate.problem(),
+            Err(_) => Some(
+                "needs a name of 1 to 255 bytes that is not blank and does not contain U+0000"
+                    .to_owned(),
+            ),
+        };
+        problems.extend(problem.map(|problem| format!("the rate limit {name:?} {problem}")));
     }
 }
 

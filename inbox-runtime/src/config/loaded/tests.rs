@@ -31,6 +31,7 @@ fn values(InboxBuilder { config }: InboxBuilder<Sqlite>) -> String {
         Vec::from_iter(windows),
         config.consumer_concurrency,
         config.calls_in_flight,
+        config.rate_limits,
     );
     let storage = (config.durability, config.migrate, config.namespace);
     format!("{:?}", (config.settings, sizes, named, storage))
@@ -68,6 +69,7 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
             )
             .consumer_concurrency("billing", 3)
             .calls_in_flight("billing", 50)
+            .rate_limit("provider", Rate::per_second(10))
     };
     let guide = include_str!("../../../docs/guide/settings.md");
     let toml = guide.split("```").find_map(|it| it.strip_prefix("toml"));
@@ -99,6 +101,8 @@ fn unknown_fields_and_malformed_durations_are_refused() {
             "sources.orders.redelivery_window = '1m'",
             "months or minutes",
         ),
+        ("rate_limits.provider = 10", r#"such as "10/s""#),
+        ("rate_limits.provider = '0.5/s'", "0.5/s"),
         ("lease = 30", "a whole number and a unit"),
         ("lease = '1.5s'", "1.5s"),
         ("lease = '9999999999999999d'", "9999999999999999d"),

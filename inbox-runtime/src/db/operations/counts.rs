@@ -13,6 +13,7 @@ use crate::db::driver::dialect::{Dialect, count_up_to};
 use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::outbox::{OutboxRows, OutboxSize};
+use crate::db::tables::rate_limits::{RateLimitRows, RateLimitWait};
 use crate::db::tables::reports::{Report, ReportRows};
 use crate::db::tables::stored::heads::{followers, select_retrying};
 use crate::db::tables::stored::{OldestRows, StoredRows};
@@ -115,6 +116,9 @@ pub(crate) struct RowCounts {
     pub(crate) dead_heads: Vec<Tally>,
     /// One for each consumer that has unfinished rows, even if its record was deleted.
     pub(crate) oldest: IndexMap<String, OldestRows>,
+    /// The longest wait comes first.
+    #[serde(default)]
+    pub(crate) rate_limits: Vec<RateLimitWait>,
 }
 
 impl Report for RowCounts {
@@ -167,6 +171,7 @@ impl RowCounts {
             dead_heads,
             unrouted_sources,
             oldest,
+            rate_limits: RateLimitRows::<Db>::new(conn, statements).waits().await?,
         })
     }
 

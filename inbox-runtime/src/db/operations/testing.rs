@@ -10,8 +10,10 @@ use crate::db::driver::dialect::{Dialect, age, list};
 use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{self, ClaimKey};
+use crate::db::tables::reports::Report as _;
 use crate::db::values::dead_letter::DeadLetterReason;
 use crate::db::values::letter_status::{IS_BLOCKING, IS_OPEN_LETTER};
+use crate::db::values::permits::Permits;
 use crate::db::values::status::MessageStatus::{Done, Pending};
 
 /// The test kit's tables on one connection. Its methods need no transaction.
@@ -160,6 +162,8 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         for (table, columns) in [
             (&tables.attempts, &["first_failed_at", "last_failed_at"][..]),
             (&tables.outbox, &["next_attempt_at"]),
+            // The kit's only reports that count time are those of the rate limits.
+            (&tables.reports, &["written_at"]),
             (
                 &tables.messages,
                 &["stored_at", "received_at", "not_before", "next_attempt_at"],
@@ -173,6 +177,16 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
             run::<Db>(self.conn, format!("UPDATE {table} SET {changes}")).await?;
         }
         Ok(())
+    }
+
+    /// Makes a permit of each rate limit available.
+    pub(crate) async fn forget_rate_limits(&mut self) -> sqlx::Result<()> {
+        let delete = format!(
+            "DELETE FROM {} WHERE kind = '{}'",
+            self.tables.reports,
+            Permits::KIND
+        );
+        run::<Db>(self.conn, delete).await
     }
 
     /// Expires all leases, such as those that a crashed process left.

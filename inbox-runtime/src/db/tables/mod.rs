@@ -15,6 +15,7 @@ pub(super) mod namespace;
 pub(super) mod outbox;
 pub(super) mod partitions;
 pub(super) mod position;
+pub(super) mod rate_limits;
 pub(super) mod relay;
 pub(super) mod reports;
 pub(super) mod standbys;

@@ -10,7 +10,7 @@ use inbox_core::__internal::{PayloadHash, StepResult};
 
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::driver::dialect::Dialect;
-use crate::db::driver::query::{Driver, Query, Row};
+use crate::db::driver::query::{Driver, Query, Row, all_rows};
 
 /// The condition for a step that is leased with the token `$3`.
 const IS_HELD: &str = "result IS NULL AND leased_by = $3";
@@ -197,6 +197,49 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
             query
         }
     }
+}
+
+/// Names one step of one message.
+#[derive(Debug)]
+pub(crate) struct StepKey {
+    message_id: String,
+    consumer: String,
+    step: String,
+}
+
+impl StepKey {
+    pub(crate) fn new(key: ClaimKey<'_>, step: &str) -> Self {
+        Self {
+            message_id: key.message_id.encoded().to_owned(),
+            consumer: key.consumer.to_owned(),
+            step: step.to_owned(),
+        }
+    }
+}
+
+/// Returns the numbers of the `steps` that have a result or are leased, so that they would make no call.
+pub(in crate::db) async fn without_call<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    steps: &[(usize, &StepKey)],
+    max_lease: Duration,
+) -> sqlx::Result<Vec<usize>> {
+    let (table, is_expired) = (
+        &Db::table_names(statements).steps,
+        is_expired::<Db>(max_lease),
+    );
+    let selects = Vec::from_iter(steps.iter().map(|(number, key)| {
+        let [id, consumer, step] = [&key.message_id, &key.consumer, &key.step].map(|it| Db::text_literal(it));
+        format!(
+            "SELECT {number} AS number FROM {table} WHERE message_id = {id} AND consumer_name = {consumer} \
+             AND step = {step} AND (result IS NOT NULL OR NOT ({is_expired}))"
+        )
+    }));
+    if selects.is_empty() {
+        return Ok(Vec::new());
+    }
+    let rows = all_rows::<Db>(conn, selects.join(" UNION ALL ")).await?;
+    rows.iter().map(|row| row.integer(0)).collect()
 }
 
 /// Returns an upsert that locks a step's row and leases it if possible, and a SELECT for [`StepState::read`].

@@ -8,6 +8,7 @@ pub(super) mod failure_text;
 pub(super) mod letter_status;
 pub(super) mod owner;
 pub(super) mod periods;
+pub(super) mod permits;
 pub(super) mod row_id;
 pub(super) mod status;
 pub(super) mod tenant;

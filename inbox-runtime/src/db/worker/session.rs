@@ -29,9 +29,10 @@ use crate::db::tables::claim::{
 use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::outbox::{OutboxRows, RELAY_LOCK};
+use crate::db::tables::rate_limits::RateLimitRows;
 use crate::db::tables::relay::RelayRows;
 use crate::db::tables::reports::ReportRows;
-use crate::db::tables::steps::{StepRows, StepState, StepWrite};
+use crate::db::tables::steps::{self, StepKey, StepRows, StepState, StepWrite};
 use crate::db::tables::stored::{LeaseTerms, LeasedMessage, StoredRows};
 use crate::db::values::dead_letter::{DeadLetter, ExistingEntry};
 use crate::db::values::failure_text::FailureText;
@@ -606,6 +607,12 @@ impl<Db: InboxDatabase> Session<Db> {
         ReportRows::new(conn, statements)
     }
 
+    /// Returns the rate limits, in the open transaction.
+    pub(crate) fn rate_limits(&mut self) -> RateLimitRows<'_, Db> {
+        let (conn, statements) = self.backend.parts();
+        RateLimitRows::new(conn, statements)
+    }
+
     /// Returns the relay table, in the open transaction.
     pub(crate) fn relay(&mut self) -> RelayRows<'_, Db> {
         let (conn, statements) = self.backend.parts();
@@ -651,6 +658,16 @@ impl<Db: InboxDatabase> Session<Db> {
     pub(crate) fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
         let (conn, statements) = self.backend.parts();
         StepRows::new(conn, statements, key)
+    }
+
+    /// Returns the numbers of the `steps` that have a result or are leased, in the open transaction.
+    pub(crate) async fn steps_without_call(
+        &mut self,
+        steps: &[(usize, &StepKey)],
+        max_lease: Duration,
+    ) -> sqlx::Result<Vec<usize>> {
+        let (conn, statements) = self.backend.parts();
+        steps::without_call::<Db>(conn, statements, steps, max_lease).await
     }
 
     /// Advances ordering keys and leases the messages that have been due longest, in its own transaction.

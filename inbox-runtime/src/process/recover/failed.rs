@@ -12,11 +12,12 @@ use crate::log_limit::log_limited;
 use crate::log_mask::masked;
 use crate::observe::AlertKind;
 use crate::process::connection::Connection;
-use crate::process::failure::Failure;
+use crate::process::failure::{Failure, FailureKind};
 use crate::process::group::Group;
 use crate::process::handler::Registered;
 use crate::process::message::Message;
 use crate::process::outcome::{Cause, Fault, Finished, Outcome, Retry};
+use crate::process::rate_limit;
 use crate::wording::place;
 
 /// The delay when an argument of the handler cannot be provided.
@@ -30,6 +31,9 @@ pub(super) async fn failed<Db: InboxDatabase>(
 ) -> Outcome {
     tracing::debug!(failure = failure.text.masked(), "rolled back");
     in_doubt::raise(group);
+    if let FailureKind::Throttled(limit, time) = failure.kind {
+        rate_limit::hold(conn, group.handler.spec.consumer, limit, time).await;
+    }
     let session = match conn.try_session().await {
         Err(_) if !group.is_single() => conn.session().await?,
         // A single message gets one try, so that a failure during an outage is not counted.

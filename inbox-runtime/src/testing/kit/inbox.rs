@@ -267,8 +267,8 @@ impl<'a, Db: InboxDatabase> TestInbox<'a, Db> {
 
     /// Moves the inbox's clock forward without waiting, and runs each retry or delayed message as it becomes due.
     ///
-    /// This works by backdating the inbox's rows, so `now()` in your own SQL still returns the real time. No rows are
-    /// purged.
+    /// [Rate limits](InboxBuilder::rate_limit) follow this clock too. It works by backdating the inbox's rows, so real
+    /// time also counts, and `now()` in your own SQL still returns the real time. No rows are purged.
     ///
     /// # Examples
     ///

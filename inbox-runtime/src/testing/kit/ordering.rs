@@ -177,6 +177,7 @@ impl<Db: InboxDatabase> TestInbox<'_, Db> {
         let source = request.source.as_ref().or(self.source.as_ref());
         let route = process.route(source.map(String::as_str), &message).await;
         process.assert_new(route, &message).await;
+        process.forget_rate_limits().await;
         process
             .broker
             .publish(&route.source, process.read(route, &message));

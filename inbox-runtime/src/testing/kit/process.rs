@@ -287,8 +287,18 @@ impl<Db: InboxDatabase> Process<Db> {
         let pending = or_panic(self.rows(&mut self.connection().await).pending().await);
         for row in pending {
             or_panic(self.rows(&mut self.connection().await).make_new(row).await);
+            self.forget_rate_limits().await;
             self.work_without_retries().await;
         }
+    }
+
+    /// Lets the next step pass its rate limit, for a check that decides the order of the messages itself.
+    pub(super) async fn forget_rate_limits(&self) {
+        or_panic(
+            self.rows(&mut self.connection().await)
+                .forget_rate_limits()
+                .await,
+        );
     }
 
     async fn work_on(&self, due: Due) -> Option<Duration> {

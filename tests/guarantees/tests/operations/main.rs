@@ -45,7 +45,7 @@ mod overdue;
 #[cfg(feature = "servers")]
 mod pausing;
 #[cfg(feature = "servers")]
-mod rate_limit;
+mod rate_limits;
 mod retention;
 #[cfg(feature = "servers")]
 mod schemas;

@@ -1,0 +1,141 @@
+//! Decides when the steps of one rate limit make their calls. Nothing here reads a clock or the database.
+//!
+//! A *permit* allows one call. It is given out only just before its time, so that a hold takes effect immediately. A step
+//! that would have to wait longer gets a *ticket*: a time at which to ask again. Tickets are spaced like permits, so
+//! waiting messages return at the limit's rate, however many there are.
+//!
+//! A ticket reserves nothing, and nobody needs to show one. A lost ticket or a wrong guess about who has waited can
+//! therefore change the order of the calls, but never their rate.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+mod tests;
+
+/// The longest time for which a permit is given out in advance.
+pub(crate) const MAX_PATIENCE: Duration = Duration::from_millis(100);
+
+/// A ticket is due this long before its permit, because it takes a while to wake a message in the database.
+const LEAD: Duration = Duration::from_millis(30);
+
+/// How long a consumer still counts as limited after its last wait.
+const MEMORY: Duration = Duration::from_secs(10);
+
+/// A step's request for a permit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PermitRequest {
+    pub(crate) consumer: &'static str,
+    /// Whether the message has waited or made a call before. It then passes the new messages.
+    pub(crate) has_priority: bool,
+    /// How far in advance it accepts a permit.
+    pub(crate) patience: Duration,
+}
+
+/// The response to a [`PermitRequest`], with the time from which it applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Turn {
+    Permit(Duration),
+    Ticket(Duration),
+}
+
+/// The state of one rate limit. Its times are microseconds from the present, and are negative in the past.
+///
+/// Other versions read it too, so only add fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Permits {
+    /// The next permit follows from this and the rate, so that a new rate applies immediately.
+    last_permit: Option<i64>,
+    /// The end of a wait that the service has asked for.
+    held_until: i64,
+    /// The end of the queue of new messages.
+    next_ticket: i64,
+    /// The end of the queue of messages with priority.
+    next_priority_ticket: i64,
+    /// The end of each consumer's latest wait, for the status.
+    waits: BTreeMap<String, i64>,
+}
+
+impl Permits {
+    /// Moves the present forward.
+    pub(crate) fn advance(&mut self, time: Duration) {
+        let times = [
+            &mut self.held_until,
+            &mut self.next_ticket,
+            &mut self.next_priority_ticket,
+        ];
+        let times = times.into_iter().chain(&mut self.last_permit);
+        for at in times.chain(self.waits.values_mut()) {
+            *at = at.saturating_sub(micros(time));
+        }
+        self.waits.retain(|_, until| *until > -micros(MEMORY));
+    }
+
+    /// Gives out a permit or a ticket. `interval` is the time between two permits.
+    pub(crate) fn take(&mut self, interval: Duration, request: PermitRequest) -> Turn {
+        let interval = micros(interval);
+        let after_last = self.last_permit.map(|last| last.saturating_add(interval));
+        let free = after_last.unwrap_or(i64::MIN).max(self.held_until);
+        // A permit has gone unused, so the tickets' holders are late or gone.
+        if free.saturating_add(interval) <= 0 {
+            (self.next_ticket, self.next_priority_ticket) = (0, 0);
+        }
+        let permit = free.max(0);
+        let mut ticket = permit.max(self.next_priority_ticket);
+        if !request.has_priority {
+            ticket = ticket.max(self.next_ticket);
+        }
+        if (request.has_priority || ticket == permit) && permit <= micros(request.patience) {
+            self.last_permit = Some(permit);
+            self.record_wait(request.consumer, permit);
+            return Turn::Permit(duration(permit));
+        }
+        match request.has_priority {
+            true => self.next_priority_ticket = ticket.saturating_add(interval),
+            false => self.next_ticket = ticket.saturating_add(interval),
+        }
+        self.record_wait(request.consumer, ticket);
+        Turn::Ticket(duration(ticket).saturating_sub(LEAD))
+    }
+
+    /// Gives out no permits for this time, because a call of `consumer` was refused.
+    pub(crate) fn hold(&mut self, consumer: &str, time: Duration) {
+        self.held_until = self.held_until.max(micros(time));
+        self.record_wait(consumer, micros(time));
+    }
+
+    /// Ends the hold and forgets the tickets, because their holders are about to ask again.
+    pub(crate) const fn restart(&mut self) {
+        (self.held_until, self.next_ticket, self.next_priority_ticket) = (0, 0, 0);
+    }
+
+    /// Returns the consumers that have had to wait recently, with the time until the last of their tickets is due.
+    pub(crate) fn waits(&self) -> impl Iterator<Item = (&str, Duration)> {
+        self.waits
+            .iter()
+            .map(|(consumer, until)| (consumer.as_str(), duration(*until)))
+    }
+
+    fn record_wait(&mut self, consumer: &str, until: i64) {
+        if until > 0 {
+            let latest = self.waits.entry(consumer.to_owned()).or_default();
+            *latest = until.max(*latest);
+        }
+    }
+}
+
+/// Rounds up, so that an interval is never too short.
+fn micros(time: Duration) -> i64 {
+    time.as_nanos()
+        .div_ceil(1_000)
+        .try_into()
+        .unwrap_or(i64::MAX)
+}
+
+/// Returns zero for a time in the past.
+fn duration(micros: i64) -> Duration {
+    Duration::from_micros(micros.try_into().unwrap_or(0))
+}
