@@ -21,6 +21,7 @@ mod program;
 mod progress;
 mod queues;
 mod quiet;
+mod rate_limit;
 mod results;
 mod snapshots;
 mod stopwatch;
@@ -43,9 +44,10 @@ async fn main() -> ExitCode {
     if std::env::args().nth(1).as_deref() == Some(growth::COMMAND) {
         return growth::main().await;
     }
-    let ended = match std::env::var(memory::JOB) {
-        Ok(job) => memory::work(&job).await,
-        Err(_) => bench().await,
+    let ended = match [memory::JOB, rate_limit::JOB].map(std::env::var) {
+        [Ok(job), _] => memory::work(&job).await,
+        [_, Ok(job)] => rate_limit::work(&job).await,
+        _ => bench().await,
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -66,6 +68,7 @@ async fn bench() -> Result<()> {
         incidents::part(&database, &options),
         quiet::part(&database, &options),
         memory::calls(&database),
+        rate_limit::part(&database),
         memory::backlog(&database),
         brokers::part(&database, &options),
         queues::part(&database, &options),

@@ -34,7 +34,7 @@ impl Options {
             rounds: 5,
             snapshot_messages: 50_000,
             snapshot_limit: Duration::from_mins(1),
-            only: list("handlers,payloads,quiet,calls,memory,brokers"),
+            only: list("handlers,payloads,quiet,calls,limits,memory,brokers"),
             paths: Path::ALL.to_vec(),
             write_docs: false,
         };
