@@ -318,10 +318,17 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
         self.conn.commit(session).await
     }
 
+    /// Waits out an outage, because the next attempt would otherwise wait for the whole lease after it.
     async fn release(mut self) -> Result<(), Retry> {
-        if self.leased.is_empty() {
+        if self.leased.is_empty() || self.try_release().await.is_ok() {
             return Ok(());
         }
+        let session = self.conn.session().await?;
+        self.conn.keep(session);
+        self.try_release().await
+    }
+
+    async fn try_release(&mut self) -> Result<(), Retry> {
         let mut session = self.begin().await?;
         statement(
             "ending the lease of a step",

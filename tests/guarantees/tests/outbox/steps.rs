@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
+use inbox_guarantees::proxy::Proxied as _;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, all_acked, bill, eventually,
     on_each_database_tiered, order,
@@ -407,6 +408,27 @@ on_each_database_tiered!(
         assert_eq!(kept, ["closed", "m-1"]);
     }
 );
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_fails_during_an_outage_is_repeated_before_its_lease_expires() {
+    let (sandbox, card) = (Postgres::fresh(2).await, Card::default());
+    let (proxy, options) = Postgres::proxy_to(&sandbox).await;
+    let inbox = sandbox.inbox_on(sqlx::PgPool::connect_lazy_with(options));
+    let inbox = inbox.register(postgres::charge::handler());
+    let inbox = inbox.state(card.clone()).lease(HOUR);
+    let running = inbox.fast_retries().start().await;
+    card.failures.store(1, SeqCst);
+    let hold = card.hold();
+    sandbox.publish(order("m-1"));
+    card.until_called().await;
+    proxy.refuse();
+    drop(hold);
+    several_polls().await;
+    proxy.accept();
+    sandbox.until_count(1, "ledger").await;
+    running.stop().await;
+    assert_eq!((card.calls(), sandbox.balance("acc-1").await), (2, 2));
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_result_is_stored_even_if_the_connection_was_lost_during_the_call() {
