@@ -30,7 +30,8 @@ impl<Db: Database> Steps<Db> {
     ///
     /// The wait costs no attempt, holds no connection, and does not count toward the handler's timeout. For a wait of
     /// more than a moment, the handler is dropped, and its message waits in the database. The handler then runs from its
-    /// first line again, and its completed steps return their stored results.
+    /// first line again, and its completed steps return their stored results. It waits in memory instead while another of
+    /// its calls is running, or if starting again would repeat a failed call or read many results.
     ///
     /// # Examples
     ///

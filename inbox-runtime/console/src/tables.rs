@@ -318,7 +318,7 @@ pub(super) fn rate_limits(status: &Status) -> Table {
         [
             ("limit", Cell::text(&limited.name)),
             ("consumer", Cell::text(&limited.consumer)),
-            ("longest wait", Cell::Span(limited.wait)),
+            ("messages", Count(limited.messages)),
         ]
     });
     Table::new("Waiting for rate limits", "None.", rows)

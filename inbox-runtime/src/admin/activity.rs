@@ -55,7 +55,7 @@ pub struct ConsumerStatus {
     pub backlog: Option<u64>,
     /// Whether the backlog may be larger than `backlog`, because a count is unknown or has reached its limit.
     pub is_backlog_partial: bool,
-    /// The stored and parked messages that are due. Delayed messages do not count.
+    /// The stored and parked messages that are due, or wait for a rate limit. Other delayed messages do not count.
     pub due: u64,
     /// The messages of [blocked keys](super::BlockedKey). More workers would not help them, so they are no backlog.
     pub blocked: u64,

@@ -51,27 +51,19 @@ pub(super) fn explain_behind(
     Some(format!("{count} messages {place} ({work}); {cause}"))
 }
 
-/// Gives an alert the `explanation` of its consumer's backlog, if there is one, and names the limit that it waits for.
-pub(super) fn explain_rate_limit(
-    detail: &mut AlertDetail,
-    explanation: Option<&String>,
-    limited: Option<&RateLimitWait>,
-) {
-    let waiting = limited.map(|RateLimitWait { name, wait, .. }| match wait.as_secs() {
-        0 => format!("its steps wait for the rate limit `{name}`"),
-        _ => format!(
-            "its messages wait up to {} for the rate limit `{name}`",
-            span(*wait)
-        ),
-    });
-    let causes = Vec::from_iter(waiting.iter().chain(explanation).map(String::as_str));
-    detail.cause = (!causes.is_empty()).then(|| causes.join("; "));
-    detail.remedy = limited.map(|RateLimitWait { consumer, .. }| {
-        format!(
-            "if the service allows more calls, raise the rate, and then run `inbox waiting retry --all --consumer \
-             {consumer}`"
-        )
-    });
+/// Adds the rate limit that a consumer waits for to the explanation of its backlog.
+pub(super) fn name_rate_limit(detail: &mut AlertDetail, limited: &RateLimitWait) {
+    let RateLimitWait { name, consumer, .. } = limited;
+    let rest = detail
+        .cause
+        .take()
+        .map(|it| format!("; {it}"))
+        .unwrap_or_default();
+    detail.cause = Some(format!("its steps wait for the rate limit `{name}`{rest}"));
+    detail.remedy = Some(format!(
+        "if the service allows more calls, raise the rate, and then run `inbox waiting retry --all --consumer \
+         {consumer}`"
+    ));
 }
 
 /// Returns the inline consumer that sets a source's pace: one that has stopped, or else the busiest.

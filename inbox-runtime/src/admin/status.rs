@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt as _;
 
 use super::alerts::stopped_with;
-use super::behind::explain_rate_limit;
+use super::behind::name_rate_limit;
 use super::locked::unless_locked;
 use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats};
 use crate::db::{
@@ -62,7 +62,7 @@ pub struct Status {
     /// The requests that the webhooks of those processes have rejected, by source and status. They raise no alert,
     /// because a stranger can send them.
     pub rejected: Vec<RejectedRequests>,
-    /// The rate limits that consumers are waiting for, the longest wait first.
+    /// The rate limits that consumers are waiting for, the most messages first.
     pub rate_limits: Vec<RateLimitWait>,
     /// The number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
@@ -221,9 +221,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             .await?;
         for (name, consumer) in &mut activity.consumers {
             consumer.oldest = facts.oldest(name);
-            if consumer.state == ConsumerState::Running && facts.is_behind_a_rate_limit(name) {
-                consumer.state = ConsumerState::Behind;
-            } else if consumer.state == ConsumerState::Running && facts.overdue(name).is_some() {
+            if consumer.state == ConsumerState::Running && facts.overdue(name).is_some() {
                 consumer.state = ConsumerState::Overdue;
             }
         }
@@ -277,11 +275,11 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         let mut alerts = judge(facts, found);
         for alert in alerts.iter_mut().filter(|it| it.kind == AlertKind::Behind) {
             let consumer = alert.subject.consumer.as_deref().unwrap_or_default();
-            explain_rate_limit(
-                &mut alert.detail,
-                behind.get(consumer),
-                facts.rate_limit_of(consumer),
-            );
+            alert.detail.cause = behind.get(consumer).cloned();
+            let mut limits = facts.counts.rate_limits.iter();
+            if let Some(limited) = limits.find(|it| it.consumer == consumer) {
+                name_rate_limit(&mut alert.detail, limited);
+            }
         }
         self.explain_dead_letters(&mut alerts, facts.counts)
             .boxed()

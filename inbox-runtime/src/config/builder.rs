@@ -511,7 +511,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// default. See [Rate limits](crate::guide::external_calls#rate-limits) in the guide.
     ///
     /// [`build`](Self::build) fails if the [rate](Rate::new) is out of range, or if `name` is blank or longer than
-    /// 255 bytes.
+    /// 255 bytes. Once you call this method, it also fails if the [settings](Self::settings) name any other limit, which
+    /// would hide a misspelled name.
     ///
     /// # Examples
     ///
@@ -523,7 +524,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # }
     /// ```
     pub fn rate_limit(mut self, name: impl Into<String>, rate: Rate) -> Self {
-        self.config.rate_limits.insert(name.into(), rate);
+        let name = name.into();
+        self.config.declared_rate_limits.insert(name.clone());
+        self.config.rate_limits.insert(name, rate);
         self
     }
 

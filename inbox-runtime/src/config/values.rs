@@ -60,6 +60,8 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) consumer_concurrency: IndexMap<String, usize>,
     pub(super) calls_in_flight: IndexMap<String, usize>,
     pub(super) rate_limits: IndexMap<String, Rate>,
+    /// The names of those that the code declares, rather than loaded settings.
+    pub(super) declared_rate_limits: BTreeSet<String>,
     pub(super) consumer_settings: Vec<(String, SpecOverride)>,
     pub(super) prefetch: Option<usize>,
     /// From loaded settings, which override each source's own value.
@@ -104,6 +106,7 @@ impl<Db: InboxDatabase> Config<Db> {
             consumer_concurrency: IndexMap::new(),
             calls_in_flight: IndexMap::new(),
             rate_limits: IndexMap::new(),
+            declared_rate_limits: BTreeSet::new(),
             consumer_settings: Vec::new(),
             prefetch: None,
             redelivery_windows: IndexMap::new(),

@@ -4,12 +4,13 @@
 //! expires and the call is repeated with the same idempotency key. The handler's return value is evaluated after the
 //! real claim, as for any other handler.
 
+mod limited;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{PayloadHash, StepResult, StepStart};
-use inbox_core::HandlerError;
 
 use super::connection::Connection;
 use super::failure::Abort;
@@ -22,19 +23,14 @@ use super::suspended::{Request, Suspended};
 use super::taken_id::TakenBy;
 use crate::backoff;
 use crate::connection::with_timeout;
-use crate::context::{LimitRequest, RateLimit};
 use crate::db::{
-    ClaimKey, Difference, FailureText, InboxDatabase, Session, StepKey, StepLease, StepState,
-    StepWrite, Turn, is_held_up,
+    ClaimKey, Difference, FailureText, InboxDatabase, Session, StepLease, StepState, StepWrite,
+    is_held_up,
 };
 use crate::observe::FailPoint;
 
 /// How many times storing a result may fail while the database accepts connections and writes.
 const MAX_STORE_FAILURES: u32 = 3;
-
-/// A permit expires after this long, or after one interval if that is longer. Otherwise, all the steps that a stalled
-/// database has held up would call together.
-const PERMIT_LIFETIME: Duration = Duration::from_millis(500);
 
 /// Rolls back the trial claim, and runs the handler until it asks for its transaction or returns.
 pub(super) async fn run_steps<Db: InboxDatabase>(
@@ -48,7 +44,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     let (handler, member) = group.first();
     let mut suspended = Suspended::new(cx, handler, member.incoming(cx, handler)).await;
     // Nothing tells whether a direct call comes back from a wait, and its caller would never get a turn.
-    let has_waited = member.message.uncounted_try() > 1 || conn.is_direct();
+    let has_waited = conn.is_direct() || rate_limit::has_waited(&member.message);
     let (consumer, workers) = (
         handler.spec.consumer,
         handler.counters.activity.workers.limit,
@@ -163,49 +159,6 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
         Ok(None)
     }
 
-    /// Like [`start`](Self::start), but a step that would make its call first needs a permit.
-    async fn start_limited(
-        &mut self,
-        step: String,
-        limit: &'cx RateLimit,
-    ) -> Result<StepStart, Abort<Db>> {
-        self.waits.remove(&step);
-        let mut start = match self.waits.shared_ticket(limit) {
-            Some(due) => Some(StepStart::AskAgainAt(due)),
-            None => self.take_permit(limit, Some(&step)).await?,
-        };
-        if !matches!(start, Some(StepStart::AskAgainAt(_))) {
-            if let stored @ StepStart::Stored(_) = self.start(step.clone()).await? {
-                return Ok(stored);
-            }
-            // The lease can take long. A step that seemed to need no permit may have become free, too.
-            if !matches!(start, Some(StepStart::CallAt(time)) if time.elapsed() <= PERMIT_LIFETIME.max(limit.interval))
-            {
-                start = self.take_permit(limit, None).await?;
-            }
-        }
-        if let Some(StepStart::AskAgainAt(due)) = start {
-            self.stopped.extend(self.leased.get(&step).cloned());
-            self.waits.add(step, limit, due);
-        }
-        Ok(start.ok_or(Retry::INFRASTRUCTURE)?)
-    }
-
-    /// Asks a rate limit for a permit. If a `step` is named, returns `None` if that would make no call.
-    async fn take_permit(
-        &mut self,
-        limit: &RateLimit,
-        step: Option<&str>,
-    ) -> Result<Option<StepStart>, Retry> {
-        let step = step.map(|step| StepKey::new(self.key, step));
-        let request = LimitRequest::Take(self.waits.request(), step);
-        let reply = rate_limit::send(self.conn, limit, request).await?;
-        Ok(reply.map(|(turn, now)| match turn {
-            Turn::Permit(wait) => StepStart::CallAt(now + wait),
-            Turn::Ticket(wait) => StepStart::AskAgainAt(now + wait.min(HandlerError::MAX_DELAY)),
-        }))
-    }
-
     /// Returns the step's stored result, or leases the step and allows its call.
     async fn start(&mut self, step: String) -> Result<StepStart, Abort<Db>> {
         self.stopped.remove(&step);
@@ -214,10 +167,7 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
         if matches!(state, Ok(StepState::Leased) | Err(Retry::UNKNOWN_COMMIT)) {
             self.leased.insert(step);
         }
-        let state = state?;
-        self.waits
-            .record_progress(matches!(state, StepState::Completed { .. }));
-        match state {
+        match state? {
             StepState::Completed {
                 result,
                 payload_hash,
@@ -228,6 +178,7 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
                 if self.message.collides(difference).is_some() {
                     return Err(Abort::Collision(TakenBy::Step));
                 }
+                self.waits.record_stored_result();
                 Ok(StepStart::Stored(result))
             }
             StepState::Leased => {

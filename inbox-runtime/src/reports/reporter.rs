@@ -371,10 +371,10 @@ impl<Db: InboxDatabase> Reporter<Db> {
         let (cx, statements) = (&*self.cx, self.cx.session_config.statements());
         let mut conn = Checkout::new(&cx.pool, statements).await?;
         let mut rows = ReportRows::<Db>::new(conn.get(), statements);
-        let (mut oldest, mut behind) = (IndexMap::new(), BTreeSet::new());
+        let mut oldest = IndexMap::new();
         if let Some((verdict, now)) = rows.get::<Verdict>("").await? {
             self.adopt(&verdict, now);
-            (behind, oldest) = (verdict.behind(), verdict.oldest);
+            oldest = verdict.oldest;
         }
         if HAS_METRICS && let Some((counts, now)) = rows.get::<RowCounts>("").await? {
             // The trends are written together with the counts.
@@ -383,9 +383,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             let trends = rows.latest::<Trends>().await?.into_iter();
             let stats = trends
                 .map(|(name, it)| {
-                    let mut stats = it.stats(oldest.get(&name).copied());
-                    // A trend does not include the messages that wait for a rate limit.
-                    stats.is_behind = stats.is_behind.max(behind.contains(&name).then_some(true));
+                    let stats = it.stats(oldest.get(&name).copied());
                     (name, stats)
                 })
                 .collect();

@@ -74,7 +74,13 @@ impl Rate {
     /// Reads a count, a slash, and a duration or its unit.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (calls, period) = text.split_once('/')?;
-        let period = period.trim();
+        let period = match period.trim() {
+            "sec" | "second" => "s",
+            "min" | "minute" => "m",
+            "hour" => "h",
+            "day" => "d",
+            other => other,
+        };
         let period = parse_duration(period).or_else(|| parse_duration(&format!("1{period}")))?;
         Some(Self::new(calls.trim().parse().ok()?, period))
     }
@@ -112,6 +118,8 @@ mod tests {
             ("10/s",       every(10, 1)),
             (" 10 / s ",   every(10, 1)),
             ("600/m",      every(600, 60)),
+            ("600/min",    every(600, 60)),
+            ("10/second",  every(10, 1)),
             ("100/10s",    every(100, 10)),
             ("5000/d",     every(5000, 86_400)),
             ("10",         None),

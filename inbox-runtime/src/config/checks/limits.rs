@@ -140,9 +140,14 @@ fn check_sizes<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String
 }
 
 fn check_rate_limits<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
+    let declared = &config.declared_rate_limits;
     for (name, rate) in &config.rate_limits {
         // The name is a key in a table, like an id.
         let problem = match MessageId::new(name) {
+            Ok(_) if !declared.is_empty() && !declared.contains(name) => Some(format!(
+                "is in the settings, but the builder declares only {}; correct the name, or declare it there too",
+                list(declared.iter().map(String::as_str))
+            )),
             Ok(_) => rate.problem(),
             Err(_) => Some(
                 "needs a name of 1 to 255 bytes that is not blank and does not contain U+0000"

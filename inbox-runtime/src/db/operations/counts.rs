@@ -89,7 +89,7 @@ pub(crate) struct Tally {
 /// One consumer's messages in the database, apart from the delayed and scheduled ones.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct StoredBacklog {
-    /// The messages that only wait for their turn.
+    /// The messages that only wait for their turn, at a worker or at a rate limit.
     pub(crate) due: u64,
     /// The messages that a process has leased.
     pub(crate) running: u64,
@@ -116,7 +116,7 @@ pub(crate) struct RowCounts {
     pub(crate) dead_heads: Vec<Tally>,
     /// One for each consumer that has unfinished rows, even if its record was deleted.
     pub(crate) oldest: IndexMap<String, OldestRows>,
-    /// The longest wait comes first.
+    /// The most messages come first.
     #[serde(default)]
     pub(crate) rate_limits: Vec<RateLimitWait>,
 }
@@ -150,10 +150,16 @@ impl RowCounts {
         let mut active = active_consumers::<Db>(conn, statements).await?;
         let oldest = oldest::<Db>(conn, statements, &active, counted_at).await?;
         active.extend(dead_heads.iter().filter_map(|it| it.consumer.clone()));
+        let rate_limits = RateLimitRows::<Db>::new(conn, statements)
+            .waits(MAX_COUNT)
+            .await?;
         let (mut backlogs, mut blocked_keys) =
             (IndexMap::new(), dead_heads.iter().map(|it| it.count).sum());
         for consumer in recorded::<Db>(conn, tables, active).await? {
-            let (backlog, retrying_heads) = backlog::<Db>(conn, tables, &consumer).await?;
+            let (mut backlog, retrying_heads) = backlog::<Db>(conn, tables, &consumer).await?;
+            if let Some(limited) = rate_limits.iter().find(|it| it.consumer == consumer) {
+                backlog.due = MAX_COUNT.min(backlog.due + limited.messages);
+            }
             backlogs.insert(consumer, backlog);
             blocked_keys += retrying_heads;
         }
@@ -171,7 +177,7 @@ impl RowCounts {
             dead_heads,
             unrouted_sources,
             oldest,
-            rate_limits: RateLimitRows::<Db>::new(conn, statements).waits().await?,
+            rate_limits,
         })
     }
 

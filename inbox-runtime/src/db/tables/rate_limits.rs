@@ -1,14 +1,18 @@
 //! The rate limits, as reports that never expire. The times in a limit's report count from its `written_at`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::HandlerError;
 use serde::{Deserialize, Serialize};
 
 use super::reports::{Report, ReportRows};
-use crate::db::driver::dialect::{Dialect, as_micros};
-use crate::db::driver::query::{Query, Row, all_rows};
+use super::stored::heads::followers;
+use crate::db::driver::dialect::{Dialect, age, as_micros};
+use crate::db::driver::query::{Query, Row, all_rows, one_row};
 use crate::db::values::permits::{MAX_PATIENCE, Permits};
+use crate::db::values::status::IS_CLAIMED;
 use crate::db::values::status::MessageStatus::Pending;
 
 impl Report for Permits {
@@ -23,7 +27,7 @@ impl Report for Permits {
 /// # use inbox_runtime::admin::{Admin, AdminError};
 /// # async fn example<Db: inbox_runtime::InboxDatabase>(admin: Admin<Db>) -> Result<(), AdminError> {
 /// for limited in admin.status().await?.rate_limits {
-///     println!("{} waits {:?} for {}", limited.consumer, limited.wait, limited.name);
+///     println!("{} messages of {} wait for {}", limited.messages, limited.consumer, limited.name);
 /// }
 /// # Ok(()) }
 /// ```
@@ -34,9 +38,9 @@ pub struct RateLimitWait {
     pub name: String,
     /// The name of the consumer.
     pub consumer: String,
-    /// The time until the last of the messages that wait in the database has its turn, or zero if none does.
-    #[serde(with = "crate::serde_time")]
-    pub wait: Duration,
+    /// The consumer's messages that wait in the database for their turn, and those behind them with the same ordering
+    /// key. It includes any that wait for another reason, but no longer than the last of these.
+    pub messages: u64,
 }
 
 /// The rate limits, in the open transaction.
@@ -88,50 +92,87 @@ impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
         Ok(())
     }
 
-    /// Returns who waits for which limit, the longest wait first.
-    pub(in crate::db) async fn waits(&mut self) -> sqlx::Result<Vec<RateLimitWait>> {
+    /// Shortens the queue of a locked limit if most of its messages are gone, for example because they were
+    /// dead-lettered. New messages would otherwise wait behind nothing.
+    pub(crate) async fn check_queue(
+        &mut self,
+        permits: &mut Permits,
+        interval: Duration,
+    ) -> sqlx::Result<()> {
+        let Some(length) = permits.doubtful_queue(interval) else {
+            return Ok(());
+        };
+        let mut found = Duration::ZERO;
+        for (consumer, last_ticket) in permits.waits() {
+            let select = format!(
+                "SELECT -({}) FROM {} ORDER BY next_attempt_at DESC LIMIT 1",
+                age::<Db>("next_attempt_at"),
+                self.retries_until(consumer, last_ticket),
+            );
+            for row in all_rows::<Db>(self.conn, select).await? {
+                found = found.max(row.age(0)?);
+            }
+        }
+        // The newest tickets belong to messages that are not parked yet.
+        if found < length / 2 {
+            permits.shorten_queue(found);
+        }
+        Ok(())
+    }
+
+    /// Returns who waits for which limit, the most messages first. Counts stop at `max`.
+    pub(in crate::db) async fn waits(&mut self, max: u64) -> sqlx::Result<Vec<RateLimitWait>> {
         let mut waits = Vec::new();
         for (name, permits) in self.all().await? {
             for (consumer, last_ticket) in permits.waits() {
-                // An operator may have retried or dead-lettered the messages that hold the tickets.
-                let wait = self.time_to_last_retry(consumer, last_ticket).await?;
-                if !wait.is_zero() || last_ticket <= MAX_PATIENCE {
+                let select = self.select_waiting(consumer, last_ticket, max);
+                let messages = max.min(one_row::<Db>(self.conn, select).await?.integer(0)?);
+                // An operator may have dead-lettered the messages that hold the tickets.
+                if messages > 0 || last_ticket <= MAX_PATIENCE {
                     let (name, consumer) = (name.clone(), consumer.to_owned());
                     waits.push(RateLimitWait {
                         name,
                         consumer,
-                        wait,
+                        messages,
                     });
                 }
             }
         }
-        waits.sort_by_key(|it| std::cmp::Reverse(it.wait));
+        waits.sort_by_key(|it| Reverse(it.messages));
         Ok(waits)
     }
 
-    /// Returns the time until the consumer's last delayed message is due, among those that are due within `limit`.
-    async fn time_to_last_retry(
-        &mut self,
-        consumer: &str,
-        limit: Duration,
-    ) -> sqlx::Result<Duration> {
-        let select = format!(
-            "SELECT {}, {} AS now_micros FROM {} WHERE status = {Pending} AND consumer_name = {} AND is_retry = 1 \
-             AND next_attempt_at <= {} ORDER BY next_attempt_at DESC LIMIT 1",
-            as_micros::<Db>("next_attempt_at"),
-            Db::epoch_microseconds(Db::CURRENT_TIME),
+    /// Counts the postponed rows that are not due yet, and the rows behind all postponed ones. No other backlog has them.
+    fn select_waiting(&self, consumer: &str, last_ticket: Duration, max: u64) -> String {
+        const WAS_POSTPONED: &str = "requested_until IS NOT NULL AND delayed_since IS NOT NULL";
+        let (table, name) = (
+            &Db::table_names(self.statements).messages,
+            Db::text_literal(consumer),
+        );
+        format!(
+            "WITH postponed AS (SELECT ordering_key, next_attempt_at FROM {retries} AND {WAS_POSTPONED} \
+                 ORDER BY next_attempt_at LIMIT {max}), \
+             running AS (SELECT ordering_key FROM {table} WHERE {IS_CLAIMED} AND consumer_name = {name} \
+                 AND {WAS_POSTPONED} ORDER BY claimed_at LIMIT {max}), \
+             heads AS (SELECT ordering_key AS head_key FROM postponed UNION SELECT ordering_key FROM running), \
+             queued AS (SELECT next_attempt_at FROM heads AS head CROSS JOIN {followers} LIMIT {max}) \
+             SELECT count(*) + (SELECT count(*) FROM queued) FROM postponed WHERE next_attempt_at > {now}",
+            retries = self.retries_until(consumer, last_ticket),
+            followers = followers::<Db>(table, &name, max),
+            now = Db::CURRENT_TIME,
+        )
+    }
+
+    /// Returns the SQL that follows FROM, for the consumer's delayed rows that are due by its last ticket.
+    fn retries_until(&self, consumer: &str, last_ticket: Duration) -> String {
+        // A message is parked a moment after it got its ticket.
+        let time = last_ticket.min(HandlerError::MAX_DELAY) + Duration::from_secs(1);
+        format!(
+            "{} WHERE status = {Pending} AND consumer_name = {} AND is_retry = 1 AND next_attempt_at <= {}",
             Db::table_names(self.statements).messages,
             Db::text_literal(consumer),
-            // A message is parked a moment after it got its ticket.
-            Db::now_plus(&(limit + Duration::from_secs(1)).as_micros().to_string()),
-        );
-        let Some(row) = all_rows::<Db>(self.conn, select).await?.pop() else {
-            return Ok(Duration::ZERO);
-        };
-        let wait = row
-            .time("next_attempt_at_micros")?
-            .duration_since(row.time("now_micros")?);
-        Ok(wait.unwrap_or_default().min(limit))
+            Db::now_plus(&time.as_micros().to_string()),
+        )
     }
 
     /// Returns all limits, in the order in which they are locked.

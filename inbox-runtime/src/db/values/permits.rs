@@ -19,7 +19,10 @@ mod tests;
 pub(crate) const MAX_PATIENCE: Duration = Duration::from_millis(100);
 
 /// A ticket is due this long before its permit, because it takes a while to wake a message in the database.
-const LEAD: Duration = Duration::from_millis(30);
+const LEAD: Duration = Duration::from_millis(50);
+
+/// A shorter queue ends by itself before a check of it would help.
+const LONG_QUEUE: Duration = Duration::from_secs(1);
 
 /// How long a consumer still counts as limited after its last wait.
 const MEMORY: Duration = Duration::from_secs(10);
@@ -28,7 +31,7 @@ const MEMORY: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PermitRequest {
     pub(crate) consumer: &'static str,
-    /// Whether the message has waited or made a call before. It then passes the new messages.
+    /// Whether the message has waited or taken a permit before. It then passes the new messages.
     pub(crate) has_priority: bool,
     /// How far in advance it accepts a permit.
     pub(crate) patience: Duration,
@@ -76,19 +79,13 @@ impl Permits {
 
     /// Gives out a permit or a ticket. `interval` is the time between two permits.
     pub(crate) fn take(&mut self, interval: Duration, request: PermitRequest) -> Turn {
-        let interval = micros(interval);
-        let after_last = self.last_permit.map(|last| last.saturating_add(interval));
-        let free = after_last.unwrap_or(i64::MIN).max(self.held_until);
-        // A permit has gone unused, so the tickets' holders are late or gone.
-        if free.saturating_add(interval) <= 0 {
-            (self.next_ticket, self.next_priority_ticket) = (0, 0);
-        }
-        let permit = free.max(0);
+        let may_pass = request.has_priority || self.is_idle(interval);
+        let (permit, interval) = (self.next_permit(interval).max(0), micros(interval));
         let mut ticket = permit.max(self.next_priority_ticket);
         if !request.has_priority {
             ticket = ticket.max(self.next_ticket);
         }
-        if (request.has_priority || ticket == permit) && permit <= micros(request.patience) {
+        if (may_pass || ticket == permit) && permit <= micros(request.patience) {
             self.last_permit = Some(permit);
             self.record_wait(request.consumer, permit);
             return Turn::Permit(duration(permit));
@@ -101,6 +98,20 @@ impl Permits {
         Turn::Ticket(duration(ticket).saturating_sub(LEAD))
     }
 
+    /// Returns the length of the queue if it is long, although a permit has gone unused. The tickets' holders are then
+    /// late or gone.
+    pub(crate) fn doubtful_queue(&self, interval: Duration) -> Option<Duration> {
+        let length = duration(self.next_ticket.max(self.next_priority_ticket));
+        (length > LONG_QUEUE && self.is_idle(interval)).then_some(length)
+    }
+
+    /// Forgets the tickets that are due after this time.
+    pub(crate) fn shorten_queue(&mut self, length: Duration) {
+        for end in [&mut self.next_ticket, &mut self.next_priority_ticket] {
+            *end = micros(length).min(*end);
+        }
+    }
+
     /// Gives out no permits for this time, because a call of `consumer` was refused.
     pub(crate) fn hold(&mut self, consumer: &str, time: Duration) {
         self.held_until = self.held_until.max(micros(time));
@@ -108,8 +119,9 @@ impl Permits {
     }
 
     /// Ends the hold and forgets the tickets, because their holders are about to ask again.
-    pub(crate) const fn restart(&mut self) {
-        (self.held_until, self.next_ticket, self.next_priority_ticket) = (0, 0, 0);
+    pub(crate) fn restart(&mut self) {
+        self.held_until = self.held_until.min(0);
+        self.shorten_queue(Duration::ZERO);
     }
 
     /// Returns the consumers that have had to wait recently, with the time until the last of their tickets is due.
@@ -117,6 +129,18 @@ impl Permits {
         self.waits
             .iter()
             .map(|(consumer, until)| (consumer.as_str(), duration(*until)))
+    }
+
+    fn next_permit(&self, interval: Duration) -> i64 {
+        let after_last = self
+            .last_permit
+            .map(|last| last.saturating_add(micros(interval)));
+        after_last.unwrap_or(i64::MIN).max(self.held_until)
+    }
+
+    /// Returns `true` if a whole permit has gone unused.
+    fn is_idle(&self, interval: Duration) -> bool {
+        self.next_permit(interval).saturating_add(micros(interval)) <= 0
     }
 
     fn record_wait(&mut self, consumer: &str, until: i64) {

@@ -7,4 +7,4 @@ mod requests;
 mod waits;
 
 pub(super) use requests::{hold, send};
-pub(super) use waits::Waits;
+pub(super) use waits::{Waits, has_waited};

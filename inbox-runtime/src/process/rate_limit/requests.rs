@@ -90,6 +90,7 @@ async fn decide<Db: InboxDatabase>(
     let mut rows = session.rate_limits();
     let (mut permits, database_time) = rows.lock(&limit.name).await?;
     let now = Instant::now();
+    rows.check_queue(&mut permits, limit.interval).await?;
     let replies = Vec::from_iter(requests().map(|(number, request)| match request {
         LimitRequest::Take(..) if without_call.contains(&number) => None,
         LimitRequest::Take(request, _) => Some((permits.take(limit.interval, *request), now)),

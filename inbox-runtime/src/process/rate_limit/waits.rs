@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::context::RateLimit;
 use crate::db::{MAX_PATIENCE, PermitRequest};
+use crate::process::message::{LeasedRow, Message};
 
 /// For each of its handler's workers, a new message may wait this long in memory. Parking it would take about as long,
 /// so a limit never slows down its consumer's queue much more than parking does.
@@ -11,6 +12,13 @@ const PATIENCE_PER_WORKER: Duration = Duration::from_millis(3);
 
 /// How much longer than one interval an attempt waits in memory if ending it would repeat a failed call.
 const PATIENCE_AFTER_FAILURE: Duration = Duration::from_secs(5);
+
+/// Returns `true` if a message has waited for a retry, or behind its ordering key. As a new message, each of a key's
+/// messages would have to pass through the whole queue in turn.
+pub(in crate::process) fn has_waited(message: &Message<'_>) -> bool {
+    let was_behind = |row: &LeasedRow| row.kind.ordering_key().is_some() && row.age > MAX_PATIENCE;
+    message.uncounted_try() > 1 || message.row.is_some_and(was_behind)
+}
 
 /// The steps of one attempt that have a ticket, and what ending the attempt would cost.
 pub(in crate::process) struct Waits<'cx> {
@@ -52,10 +60,13 @@ impl<'cx> Waits<'cx> {
         self.request
     }
 
-    /// Records that a step has made its call, or has read its stored result.
-    pub(in crate::process) fn record_progress(&mut self, was_stored: bool) {
-        self.stored_results = self.stored_results.saturating_add(was_stored.into());
-        self.give_priority();
+    /// Lets the attempt's further steps pass new messages, so that work that has begun finishes first.
+    pub(in crate::process) const fn give_priority(&mut self) {
+        (self.request.has_priority, self.request.patience) = (true, MAX_PATIENCE);
+    }
+
+    pub(in crate::process) const fn record_stored_result(&mut self) {
+        self.stored_results = self.stored_results.saturating_add(1);
     }
 
     /// Returns when a ticket that the attempt has for this limit is due.
@@ -68,7 +79,6 @@ impl<'cx> Waits<'cx> {
 
     pub(in crate::process) fn add(&mut self, step: String, limit: &'cx RateLimit, due: Instant) {
         self.tickets.push(Ticket { step, limit, due });
-        self.give_priority();
     }
 
     pub(in crate::process) fn remove(&mut self, step: &str) {
@@ -91,9 +101,5 @@ impl<'cx> Waits<'cx> {
             patience = patience.max(first.limit.interval + PATIENCE_AFTER_FAILURE);
         }
         (wait >= patience || is_stopping).then_some((&first.limit.name, wait))
-    }
-
-    const fn give_priority(&mut self) {
-        (self.request.has_priority, self.request.patience) = (true, MAX_PATIENCE);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
-use crate::db::{RateLimitWait, RowCounts, Timestamped};
+use crate::db::{RowCounts, Timestamped};
 use crate::observe::{Alert, AlertDetail, AlertKind, Subject};
 use crate::reports::documents::{ProcessReport, TablesReport};
 use crate::reports::estimate::Trends;
@@ -29,21 +29,6 @@ impl Facts<'_> {
 
     pub(crate) fn running(&self) -> Vec<&ProcessReport> {
         self.running_rows().map(|it| &it.report).collect()
-    }
-
-    /// Returns the rate limit for which a consumer waits longest.
-    pub(crate) fn rate_limit_of(&self, consumer: &str) -> Option<&RateLimitWait> {
-        self.counts
-            .rate_limits
-            .iter()
-            .find(|it| it.consumer == consumer)
-    }
-
-    /// Returns `true` if a rate limit has delayed a consumer's messages for too long. They are not due, so they are in no
-    /// other backlog.
-    pub(crate) fn is_behind_a_rate_limit(&self, consumer: &str) -> bool {
-        let is_long = |it: &RateLimitWait| it.wait > self.threshold(consumer);
-        self.rate_limit_of(consumer).is_some_and(is_long) && !self.paused.contains(consumer)
     }
 
     /// Returns the lowest `behind_threshold` of a consumer's running processes, or else the last one that it had.

@@ -15,11 +15,10 @@ pub(crate) fn judge(facts: &Facts<'_>, mut found: Vec<Alert>) -> Vec<Alert> {
     found.extend(overdue::alerts(facts));
     found.extend(facts.trends.iter().filter_map(|(name, trend)| {
         let (since, detail) = (
-            trend.behind_since(),
+            trend.behind_since()?,
             AlertDetail::new(format!("the consumer `{name}` is behind")),
         );
-        (since.is_some() || facts.is_behind_a_rate_limit(name))
-            .then(|| about(name, AlertKind::Behind, since, detail))
+        Some(about(name, AlertKind::Behind, Some(since), detail))
     }));
     found.extend(processes::missing(facts.reports, facts.now));
     found.extend(processes::crash_loops(facts.reports, facts.now));

@@ -62,17 +62,6 @@ impl Verdict {
         }
     }
 
-    /// Returns the consumers that are behind.
-    pub(crate) fn behind(&self) -> BTreeSet<String> {
-        let alerts = self
-            .alerts
-            .iter()
-            .filter(|it| it.alert.kind == AlertKind::Behind);
-        alerts
-            .filter_map(|it| it.alert.subject.consumer.clone())
-            .collect()
-    }
-
     /// Returns the alerts that a process adds to its own.
     pub(crate) fn alerts_for(&self, process: &str, consumers: &BTreeSet<String>) -> Vec<Alert> {
         let concerning = self.alerts.iter().filter(|it| {

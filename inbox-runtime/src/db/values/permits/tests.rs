@@ -154,7 +154,7 @@ fn an_operators_retries_end_a_hold_and_apply_a_higher_rate() {
 }
 
 #[test]
-fn a_new_message_waits_behind_the_tickets_unless_their_holders_are_gone() {
+fn a_new_message_waits_behind_the_tickets_but_may_take_an_unused_permit() {
     let (mut permits, second) = (Permits::default(), Duration::from_secs(1));
     let new = PermitRequest {
         consumer: "billing",
@@ -175,7 +175,12 @@ fn a_new_message_waits_behind_the_tickets_unless_their_holders_are_gone() {
     permits.advance(second);
     assert_eq!(permits.take(second, new), ticket(3));
     permits.advance(second);
+    assert_eq!(permits.doubtful_queue(second), Some(second * 3));
     assert_eq!(permits.take(second, new), Turn::Permit(Duration::ZERO));
+    assert_eq!(permits.take(second, new), ticket(3));
+    assert_eq!(permits.doubtful_queue(second), None);
+    permits.shorten_queue(Duration::ZERO);
+    assert_eq!(permits.take(second, new), ticket(1));
 }
 
 #[test]

@@ -135,3 +135,27 @@ async fn a_rate_or_a_name_that_cannot_work_is_rejected() {
         assert!(error.contains(says), "{error}");
     }
 }
+
+#[tokio::test]
+async fn the_settings_cannot_misspell_a_limit_that_the_builder_declares() {
+    let sandbox = Sqlite::fresh(4).await;
+    let inbox = |name: &str| {
+        let settings =
+            serde_json::from_value(serde_json::json!({ "rate_limits": { name: "2/s" } }));
+        sandbox
+            .inbox()
+            .register(misspelled::handler())
+            .settings(settings.unwrap())
+    };
+    let error = inbox("provder")
+        .rate_limit("provider", HOURLY)
+        .build()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains(r#""provder" is in the settings, but the builder declares only `provider`"#),
+        "{error}"
+    );
+    assert!(inbox("provider").build().await.is_ok());
+}

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::{
@@ -126,6 +126,7 @@ on_each_database_tiered!(
                 .register(without_limit::handler());
             inbox
                 .report_interval(Duration::from_millis(100))
+                .behind_threshold(Duration::from_secs(1))
                 .start()
                 .await
         };
@@ -138,9 +139,10 @@ on_each_database_tiered!(
         assert_eq!(sandbox.count(WAITING).await, 39);
 
         let admin = sandbox.admin().await;
-        eventually("the status has all 39 turns", || async {
-            let limits = Box::pin(admin.status()).await.unwrap().rate_limits;
-            matches!(&*limits, [it] if it.name == "provider" && it.consumer == "billing" && it.wait > 38 * HOUR)
+        eventually("the status has all 39 messages", || async {
+            let status = Box::pin(admin.status()).await.unwrap();
+            matches!(&*status.rate_limits, [it] if it.name == "provider" && it.consumer == "billing" && it.messages == 39)
+                && status.consumers["billing"].due == 39
         })
         .await;
         let alert = until_listed(&sandbox, 1, AlertKind::Behind)
@@ -148,7 +150,7 @@ on_each_database_tiered!(
             .remove(0)
             .to_string();
         assert!(
-            alert.contains(" h for the rate limit `provider`"),
+            alert.contains("wait for the rate limit `provider`"),
             "{alert}"
         );
         let state = Box::pin(admin.status()).await.unwrap().consumers["billing"].state;
@@ -259,6 +261,75 @@ on_each_database_tiered!(
                     assert_eq!(done, Vec::from_iter(ids(account)), "stored: {is_stored}");
                 }
             }
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn the_messages_behind_a_waiting_head_are_in_the_backlog() {
+            for is_stored in [false, true] {
+                let (sandbox, provider) = (Db::fresh(2).await, Provider::default());
+                let inbox = replica(&sandbox, &provider, HOURLY)
+                    .await
+                    .report_interval(Duration::from_millis(100));
+                let inbox = if is_stored {
+                    inbox.register(stored::handler())
+                } else {
+                    inbox.register(ordered::handler())
+                };
+                let (running, admin) = (inbox.start().await, sandbox.admin().await);
+                ids(20).for_each(|id| sandbox.publish(order(&id)));
+                sandbox.until_count(1, WAITING).await;
+                eventually("the status has 19 messages", || async {
+                    let status = Box::pin(admin.status()).await.unwrap();
+                    matches!(&*status.rate_limits, [it] if it.messages == 19)
+                        && status.consumers["billing"].due == 19
+                })
+                .await;
+                running.stop().await;
+                assert_eq!(sandbox.ledger().await, ["m-0"]);
+            }
+        }
+
+        #[tokio::test(flavor = "multi_thread")]
+        async fn an_unused_permit_ends_the_queue_only_if_its_messages_are_gone() {
+            let (sandbox, provider) = (Db::fresh(2).await, Provider::default());
+            let running = replica(&sandbox, &provider, HOURLY)
+                .await
+                .register(charge::handler())
+                .start()
+                .await;
+            ids(10).for_each(|id| sandbox.publish(order(&id)));
+            sandbox.until_acked().await;
+            // The first message takes the unused permit. Returns the hours until the turn of the second.
+            let after_an_unused_permit = async |first: &str, second: &str| {
+                let row = "kind = 'rate_limit'";
+                let stored = sandbox
+                    .texts(&format!("SELECT report FROM inbox_reports WHERE {row}"))
+                    .await;
+                let mut limit: serde_json::Value = serde_json::from_str(&stored[0]).unwrap();
+                (limit["last_permit"], limit["held_until"]) =
+                    (serde_json::Value::Null, i64::MIN.into());
+                sandbox
+                    .run(&format!(
+                        "UPDATE inbox_reports SET report = '{limit}' WHERE {row}"
+                    ))
+                    .await;
+                sandbox.deliver(order(first)).await;
+                sandbox.deliver(order(second)).await;
+                assert_eq!(sandbox.ledger_rows(first).await, 1);
+                let (messages, filter) = (
+                    sandbox.admin().await.messages(),
+                    Filter::new().message_id(second),
+                );
+                let turn = Box::pin(messages.waiting(&filter)).await.unwrap()[0].next_attempt_at;
+                turn.duration_since(SystemTime::now())
+                    .unwrap()
+                    .div_duration_f64(HOUR)
+                    .round()
+            };
+            assert_eq!(after_an_unused_permit("a", "b").await, 10.0);
+            sandbox.run("DELETE FROM inbox_messages").await;
+            assert_eq!(after_an_unused_permit("c", "d").await, 1.0);
+            running.stop().await;
         }
 
         #[inbox_handler(consumer = "billing", on = "Refund")]
