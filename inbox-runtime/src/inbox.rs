@@ -117,9 +117,9 @@ impl<Db: InboxDatabase> Inbox<Db> {
     ///
     /// Claims, attempts and dead letters work as they do for a broker, with these differences:
     ///
-    /// - The message is never [parked](crate::guide::glossary). Until every consumer has finished, the outcome is
-    ///   `Retry`, even when the database is unavailable. Consumers that have finished skip the message on the next
-    ///   call.
+    /// - The message is never [parked](crate::guide::inbox_pattern#glossary). Until every consumer has finished, the
+    ///   outcome is `Retry`, even when the database is unavailable. Consumers that have finished skip the message on
+    ///   the next call.
     /// - The caller controls concurrency. Calls share the inbox's [connections](Self::builder), and the outcome is
     ///   `Retry` if none becomes free within the pool's `acquire_timeout`. On SQLite, calls take turns.
     /// - **Ordering keys have no effect.** To keep a key's order, make one call at a time for that key, and pass no

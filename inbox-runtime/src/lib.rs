@@ -7,7 +7,8 @@
 //! to run later or as a dead letter.
 //!
 //! It works with PostgreSQL, MySQL, MariaDB and SQLite, and with RabbitMQ, Kafka, NATS JetStream, Redis Streams, SQS
-//! and webhooks. If you are new to it, start with [Getting started](guide::getting_started) in the [`guide`].
+//! and webhooks. If you are new to it, start with [Getting started](guide::getting_started) in the [`guide`],
+//! and go through the [production checklist](guide::checklist) before you deploy.
 //! The package's [`llms.txt`](guide::summary) has the rules and the common tasks on one page.
 //!
 //! # Example
@@ -56,7 +57,7 @@
 //! - A failover can lose an acknowledged message, unless replication is synchronous or you set a
 //!   [`Durability`](config::Durability).
 //!
-//! See [The guarantee](guide::guarantee) for details, and [Stability](guide::stability) for what an upgrade keeps.
+//! See [The guarantee](guide::guarantee) for details, and [Stability](#stability) for what an upgrade keeps.
 //!
 //! # API overview
 //!
@@ -69,7 +70,7 @@
 //!   details of the message.
 //! - [`Batch`] passes many messages to one call of a handler.
 //! - [`Steps`] runs calls to external services and stores their results.
-//! - [`handler`] has options and hooks, and [`middleware`] wraps handlers.
+//! - [`handler`] has options and hooks, and [`middleware`] [wraps handlers](InboxBuilder::middleware).
 //!
 //! To run handlers:
 //!
@@ -93,7 +94,8 @@
 //! - [`Admin`](admin::Admin) manages dead letters, waiting messages and the outbox. The `inbox-console` crate builds
 //!   [a CLI and a dashboard](guide::operating) on it.
 //!
-//! Handlers that use diesel-async, tokio-postgres or an older sqlx need [the `inbox-lend` crate](guide::other_drivers).
+//! Handlers that use diesel-async, tokio-postgres or an older sqlx need [the `inbox-lend`
+//! crate](https://docs.rs/inbox-lend).
 //!
 //! A library that only defines handlers can depend on `inbox-core` instead, which has the attribute and `Tx` but no
 //! broker clients.
@@ -113,13 +115,16 @@
 //! | `rabbitmq` | [`brokers::rabbitmq`] |
 //! | `nats` | [`brokers::nats`] |
 //! | `redis` | [`brokers::redis`] |
-//! | `tls` | [TLS](guide::tls) for these four brokers. With `kafka`, it needs the OpenSSL headers and `pkg-config`. |
+//! | `tls` | [TLS](brokers#tls) for these four brokers. With `kafka`, it needs the OpenSSL headers and `pkg-config`. |
 //! | `sqs` | [`brokers::sqs`]. Your AWS client provides HTTP and TLS. |
 //! | `cron` | [`brokers::cron`], a source of scheduled messages |
 //! | `webhooks` | [`brokers::webhooks`]: webhooks as axum 0.8 routers |
-//! | `metrics` | [Metrics](guide::monitoring) through the `metrics` facade |
+//! | `metrics` | [Metrics](monitor#exporting-metrics) through the `metrics` facade |
 //! | `admin` | The [`admin`] module and [`Inbox::admin`], for your own operator tools |
 //! | `testing` | The [`testing`] module and [`brokers::memory`], for testing your handlers |
+//!
+#![doc = include_str!("../docs/guide-links.md")]
+#![doc = include_str!("../docs/reference/stability.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 // `Admin` reads the reports and records that the other modules define.
 #![cfg_attr(
@@ -194,6 +199,9 @@ pub mod adapter {
 }
 
 /// Counters, health checks, alerts and trace propagation. Start with [`Monitor`](monitor::Monitor).
+///
+#[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/reference/metrics.md")]
 pub mod monitor {
     pub use crate::inbox::ShutdownReport;
     pub use crate::observe::{
@@ -203,6 +211,11 @@ pub mod monitor {
 }
 
 /// The names and migrations of the inbox's tables. To create them with the default names, call [`migrate`].
+///
+#[doc = include_str!("../docs/guide-links.md")]
+#[doc = include_str!("../docs/reference/tables.md")]
+///
+#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("../docs/reference/citus.md"))]
 pub mod schema {
     pub use crate::db::MigrationError;
     pub use crate::maintenance::{migrate_tables, migration_sql};

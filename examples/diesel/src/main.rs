@@ -1,7 +1,7 @@
 //! A handler that calls an unchanged diesel-async repository, and charges an order once although it arrives twice.
 //!
 //! This needs PostgreSQL and Unix, compiles sqlx in addition to diesel, and is slower than a handler that uses sqlx.
-//! The guide's chapter "Using another driver" has the figures, and lists how a lent connection differs.
+//! `docs/benchmark.md` has the figures, and the documentation of `inbox-lend` lists how a lent connection differs.
 //!
 //! ```sh
 //! DATABASE_URL=postgres://.. cargo run --manifest-path examples/diesel/Cargo.toml

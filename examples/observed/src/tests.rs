@@ -19,7 +19,7 @@ use tokio::process::{Child, Command};
 
 use super::*;
 
-const GUIDE: &str = include_str!("../../../inbox-runtime/docs/guide/monitoring.md");
+const GUIDE: &str = include_str!("../../../inbox-runtime/docs/reference/metrics.md");
 const ALERTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/alerts.yml");
 
 async fn promtool(arguments: &[&str], input: Stdio) {

@@ -17,8 +17,8 @@ use tokio::process::{ChildStdout, Command};
 fn readme_and_guide_show_these_files() {
     let readme = include_str!("../../../README.md");
     let crates_io = include_str!("../../../docs/crates-io.md");
-    let guide = include_str!("../../../inbox-runtime/docs/guide/01-getting-started.md");
-    let testing = include_str!("../../../inbox-runtime/docs/guide/03-testing.md");
+    let guide = include_str!("../../../inbox-runtime/docs/guide/getting-started.md");
+    let testing = include_str!("../../../inbox-runtime/docs/guide/testing.md");
     for (file, from, pages) in [
         (
             include_str!("../src/main.rs"),

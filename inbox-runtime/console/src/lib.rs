@@ -13,6 +13,24 @@
 //!
 //! The tool mostly waits for the database, so `--debug` skips optimization, which would take most of the build's time.
 //!
+//! - Bulk and irreversible commands show a count and ask for confirmation. They skip messages that fail or finish after
+//!   the count was taken, unless the prompt says otherwise. In scripts, pass `--yes`.
+//! - Run bulk commands near the database. Most take several round trips for each message, so from 50 ms away, 200
+//!   messages can take minutes. Their transactions stay short, because deliveries wait for their locks.
+//! - Every change is recorded in `inbox_audit` for 90 days, with the ids of up to ten of its messages. `inbox status`
+//!   shows the latest changes, and the dashboard's audit log has all of them. To record another name than your login,
+//!   pass `--by`.
+//! - A list shows 50 rows, and says which `--after` continues it.
+//! - `--since` and `--until` take an age, such as `1h`, a date in UTC, or a timestamp. To continue an interrupted
+//!   `processed rerun`, repeat its `--rerun-id`, and give these options the timestamps that it printed, because `1h`
+//!   would now select another period.
+//! - `--json` prints one object, or one per line with `--watch`. Times are in RFC 3339, durations are in seconds, and
+//!   unknown values are `null`.
+//! - The exit status is 0 on success, and 2 if the command failed. It is 1 if something needs attention, an action was
+//!   only partly done, or a change was not confirmed.
+//! - Control characters are escaped. `inbox dead-letters show 7 --raw > file` writes the payload unchanged.
+//! - Tables and the dashboard hide headers such as `authorization`, but `--json` does not.
+//!
 //! # The dashboard
 //!
 //! [`Dashboard`] is an axum 0.8 router. It shows payloads, so your application decides the [`Access`] of each request.

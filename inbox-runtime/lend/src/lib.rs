@@ -4,9 +4,7 @@
 //! transaction, so existing repositories take effect exactly once. Nothing that they commit is visible or final until
 //! the handler returns.
 //!
-//! The crate needs PostgreSQL and Unix. [The guide] has a complete example, and says what a loan costs.
-//!
-//! [The guide]: https://docs.rs/inbox-runtime/0.1/inbox_runtime/guide/other_drivers/index.html
+#![doc = include_str!("../docs/other-drivers.md")]
 
 // A request passes through these modules from top to bottom:
 //

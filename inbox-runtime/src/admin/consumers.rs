@@ -8,7 +8,8 @@ use crate::db::{ConsumerRow, ConsumerRows, Holds, InboxDatabase, ReportRows};
 use crate::records::FINGERPRINT_DIGITS;
 use crate::settings::RoutingEntry;
 
-/// A consumer's retention, [id rules](crate::guide::glossary) and pause state. Returned by [`Admin::consumers`].
+/// A consumer's retention, [id rules](crate::guide::inbox_pattern#glossary) and pause state. Returned by
+/// [`Admin::consumers`].
 ///
 /// # Examples
 ///
@@ -248,8 +249,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         self.audited(action, work, |()| "done".to_owned()).await
     }
 
-    /// Lets a consumer start with changed [id rules](crate::guide::operating#consumer-records), or under
-    /// [another name](crate::guide::production#renaming-a-consumer). For a rename, `consumer` is the old name.
+    /// Lets a consumer start with changed [id rules](crate::guide::deploying#consumer-records), or under
+    /// [another name](crate::guide::renaming). For a rename, `consumer` is the old name.
     ///
     /// **A message that was processed under the old rules is applied again if it is redelivered.**
     ///

@@ -198,7 +198,7 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     /// Fix the code that publishes to `from` before you call this. The messages keep their ids and their order, and
     /// dead letters are retried. A message that a relay is already sending may still go to `from`.
     ///
-    /// Use this for a misspelled destination, and not to [rename a consumer](crate::guide::production#renaming-a-consumer).
+    /// Use this for a misspelled destination, and not to [rename a consumer](crate::guide::renaming).
     /// The new one has no claims, so it would run the copies of jobs that the old one has finished.
     ///
     /// # Errors
@@ -284,7 +284,7 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     ///
     /// **A receiver applies the messages again if it has no inbox, has
     /// [no claims for them](crate::guide::sources#moving-a-source-back), or uses a broker's id.** Follow the
-    /// [runbook](crate::guide::restoring#resending-messages).
+    /// [runbook](crate::guide::resending).
     ///
     /// The filter supports `destination`, `tenant`, `since`, `until` and `as_of`. An empty one selects every retained
     /// message. A message that was resent before belongs to every period from its first sending to its last.

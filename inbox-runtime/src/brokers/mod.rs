@@ -11,8 +11,17 @@
 //! | `sqs` | `sqs` | Amazon SQS standard and FIFO queues, including those subscribed to SNS |
 //! | `webhooks` | `webhooks` | webhooks, in your own axum server |
 //!
-//! Each broker type creates sources, and a [`Publisher`] for [producers](crate::guide::producers) and the relay. To
-//! write your own adapter, see [`adapter`](crate::adapter).
+//! Each broker type creates sources, and a [`Publisher`] for [producers](crate::guide::outbox#writing-a-producer) and
+//! the relay. To write your own adapter, see [`adapter`](crate::adapter).
+//!
+#![doc = include_str!("../../docs/guide-links.md")]
+#![cfg_attr(
+    any(
+        not(doctest),
+        all(feature = "postgres", feature = "tls", feature = "rabbitmq", feature = "kafka", feature = "nats")
+    ),
+    doc = include_str!("../../docs/reference/connections.md")
+)]
 
 // Each adapter is a folder with the same files: `broker`, `source`, `assignment`, `message`, `publisher`. See
 // `docs/adapters.md` to add one.

@@ -60,8 +60,8 @@ impl<Db: InboxDatabase> Inbox<Db> {
 /// A builder for an [`Inbox`], created by [`Inbox::builder`].
 ///
 /// Add [sources](Self::source) and [handlers](Self::register), then call [`build`](Self::build). The other methods are
-/// optional. None of them validates its arguments; `build` reports all invalid values together. The guide has a [table
-/// of all settings](crate::guide::settings).
+/// optional. None of them validates its arguments; `build` reports all invalid values together. There is a [table of
+/// all settings](crate::config).
 ///
 /// # Examples
 ///
@@ -120,7 +120,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// The place is read after the source's transform. A source can [override it](crate::SourceConfig::tenant).
     ///
     /// **The tenant is part of the stored id,** so `build()` rejects a change until [an operator accepts
-    /// it](crate::guide::operating#consumer-records).
+    /// it](crate::guide::deploying#consumer-records).
     ///
     /// # Examples
     ///
@@ -188,7 +188,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Adds [middleware](crate::guide::middleware), which runs around every handler, inside its transaction.
+    /// Adds middleware, which runs around every handler, inside its transaction.
     ///
     /// The middleware that is added first is the outermost. It also applies to handlers that were registered earlier.
     ///
@@ -207,6 +207,9 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// let builder = builder.middleware(as_app);
     /// # }
     /// ```
+    ///
+    #[doc = include_str!("../../docs/guide-links.md")]
+    #[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("../../docs/reference/middleware.md"))]
     pub fn middleware(mut self, middleware: impl Middleware<Db>) -> Self {
         self.config.middleware.push(Arc::new(middleware));
         self
@@ -364,7 +367,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Applies [settings from a file or the environment](crate::guide::settings#files-and-environment-variables).
+    /// Applies [settings from a file or the environment](crate::config#files-and-environment-variables).
     ///
     /// Each value that is present replaces the builder's, so call this after the methods that set your defaults. The
     /// settings of a consumer override the options of all its handlers, including those that are registered later.
@@ -614,8 +617,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Sets how long a lease on a stored message, a [parked](crate::guide::glossary) message or a step lasts unless it
-    /// is renewed.
+    /// Sets how long a lease on a stored message, a [parked](crate::guide::inbox_pattern#glossary) message or a step
+    /// lasts unless it is renewed.
     ///
     /// A process renews its leases three times per period, so a handler can run for much longer than this. After a
     /// crash, the messages are retried when their leases expire. Defaults to 30 seconds, and must be between 1 second
@@ -787,7 +790,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Connects each message's span to the [distributed trace](crate::guide::monitoring#traces) in its `traceparent`
+    /// Connects each message's span to the [distributed trace](crate::monitor#traces) in its `traceparent`
     /// header.
     ///
     /// This also gives spans OpenTelemetry's names and kinds, and adds a span for each message that the relay sends.
@@ -799,7 +802,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// # use inbox_runtime::monitor::Propagator;
     /// # use inbox_runtime::{InboxBuilder, InboxDatabase};
     /// # fn example<Db: InboxDatabase>(builder: InboxBuilder<Db>, open_telemetry: impl Propagator) {
-    /// // The guide has an implementation for `tracing-opentelemetry`.
+    /// // The repository's `examples/observed` has an implementation for `tracing-opentelemetry`.
     /// let builder = builder.propagator(open_telemetry);
     /// # }
     /// ```
@@ -817,7 +820,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// With `None`, operators see neither this process nor the deliveries that it holds. Its
     /// [health](crate::monitor::Health) lacks the alerts for overdue messages, backlogs and dead letters, it exports no
     /// table metrics, and it takes no turns at counting rows. Processing is not affected, but every change to its
-    /// [id rules](crate::guide::operating#consumer-records) needs an operator.
+    /// [id rules](crate::guide::deploying#consumer-records) needs an operator.
     ///
     /// # Examples
     ///
@@ -893,8 +896,8 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
-    /// Returns the consumers, their subscriptions and their [id rules](crate::guide::glossary) as text, for a snapshot
-    /// test.
+    /// Returns the consumers, their subscriptions and their [id rules](crate::guide::inbox_pattern#glossary) as text,
+    /// for a snapshot test.
     ///
     /// Renaming a consumer or changing an id rule makes every message new to that consumer, so a redelivery would be
     /// applied twice. Dropping a subscription makes it miss messages. A [snapshot
@@ -922,7 +925,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         entries.map(|entry| entry.to_string() + "\n").collect()
     }
 
-    /// Validates the configuration, writes the [consumer records](crate::guide::operating#consumer-records), and
+    /// Validates the configuration, writes the [consumer records](crate::guide::deploying#consumer-records), and
     /// creates the inbox. No message is consumed until [`Inbox::run_until`].
     ///
     /// # Errors
@@ -930,7 +933,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
     /// Returns a [`BuildError`] that lists every problem, such as overlapping handlers, missing state, unknown sources,
     /// broker-assigned ids, missing tables, or settings that break the guarantee. The database must accept a trial
     /// claim, which is rolled back. A valid configuration is still rejected if it changes
-    /// [id rules](crate::guide::operating#consumer-records) that may be in use or renames a consumer, until an operator
+    /// [id rules](crate::guide::deploying#consumer-records) that may be in use or renames a consumer, until an operator
     /// accepts that change.
     ///
     /// A new installation, which has no consumer or relay on record, is also rejected if a server's setup can lose or

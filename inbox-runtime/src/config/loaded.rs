@@ -15,9 +15,10 @@ use crate::wording::parse_duration;
 
 /// Settings that are loaded with serde, for [`InboxBuilder::settings`](crate::InboxBuilder::settings).
 ///
-/// Every field is optional, and is named after the builder method or handler option that it sets. The guide
-/// [lists them all](crate::guide::settings#files-and-environment-variables). A duration is a whole number and one of
-/// the units `ms`, `s`, `m`, `h` and `d`. A retention or a redelivery window cannot have `m`, which could mean months.
+/// Every field is optional, and is named after the builder method or handler option that it sets. The module's
+/// documentation [lists them all](crate::config#files-and-environment-variables). A duration is a whole number and one
+/// of the units `ms`, `s`, `m`, `h` and `d`. A retention or a redelivery window cannot have `m`, which could mean
+/// months.
 ///
 /// Deserializing fails for an unknown field or a malformed value. [`build`](crate::InboxBuilder::build) reports values
 /// that are out of range, and unknown consumers and sources. Do not use `#[serde(flatten)]` on this type, because serde

@@ -1,4 +1,7 @@
 //! The policies and settings that an [`InboxBuilder`](crate::InboxBuilder) takes, and the error of building an inbox.
+//!
+#![doc = include_str!("../../docs/guide-links.md")]
+#![cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("../../docs/reference/settings.md"))]
 
 // This module also has the builder itself, the validation of its settings, and the assembly of an inbox.
 mod assemble;

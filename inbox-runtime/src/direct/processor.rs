@@ -52,6 +52,9 @@ const MAX_HISTORIES: usize = 4096;
 /// let outcome = processor.process(ProcessRequest::new(envelope)).await;
 /// # }
 /// ```
+///
+#[doc = include_str!("../../docs/guide-links.md")]
+#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("../../docs/reference/own-consumer-loop.md"))]
 pub struct Processor<Db: InboxDatabase>(Arc<Shared<Db>>);
 
 struct Shared<Db: InboxDatabase> {

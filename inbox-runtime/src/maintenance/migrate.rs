@@ -16,10 +16,10 @@ use crate::db::{InboxDatabase, MigrationError, migrations, without_statement_cac
 /// On PostgreSQL, it uses one transaction and leaves nothing on the session, so it also works through a pooler.
 ///
 /// On PostgreSQL, it logs a warning if it creates the tables although another schema has tables with their names. See
-/// [Schema and table names](crate::guide::tables#schema-and-table-names).
+/// [Schema and table names](crate::guide::moving_tables#schema-and-table-names).
 ///
 /// If the tables are up to date, or a later version has upgraded them, this changes nothing. On
-/// [Citus](crate::guide::citus), it also adds the triggers that force two-phase commit.
+/// [Citus](crate::schema#citus), it also adds the triggers that force two-phase commit.
 ///
 /// # Errors
 ///
@@ -76,7 +76,7 @@ pub async fn migrate_tables<Db: InboxDatabase>(
 ///
 /// `inbox migrate --print` prints the same text. Each migration records itself, so [`migrate`] does not repeat it.
 /// If `tables` names a schema that does not exist, the first one creates it.
-/// On PostgreSQL, [`Tables::colocate_with`] adds the scripts for [Citus](crate::guide::citus). Send each as one query.
+/// On PostgreSQL, [`Tables::colocate_with`] adds the scripts for [Citus](crate::schema#citus). Send each as one query.
 ///
 /// # Errors
 ///

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-/// The requests that one [webhook](crate::guide::webhooks) has rejected with one status, before they became messages.
+/// The requests that one [webhook](crate::brokers::webhooks) has rejected with one status, before they became messages.
 ///
 /// # Examples
 ///

@@ -11,8 +11,8 @@ use tracing::field::Empty;
 /// A bridge between `tracing` spans and the trace context in message headers.
 ///
 /// Pass an implementation to [`InboxBuilder::propagator`](crate::InboxBuilder::propagator). The
-/// [guide](crate::guide::monitoring#traces) lists the spans, and the repository's `examples/observed` has a complete
-/// propagator for `tracing-opentelemetry`.
+/// [module's documentation](crate::monitor#traces) lists the spans, and the repository's `examples/observed` has a
+/// complete propagator for `tracing-opentelemetry`.
 ///
 /// # Attributes
 ///

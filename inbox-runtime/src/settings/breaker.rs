@@ -16,7 +16,7 @@ use crate::wording::out_of_range;
 /// - **Open.** Messages stay unacknowledged, so the broker stops delivering when the prefetch is full.
 ///   [`Health`](crate::monitor::Health) shows an alert.
 /// - **Half-open.** One message runs per [`probe_interval`](Self::probe_interval). If it succeeds, the breaker closes.
-///   If it fails, it is [parked](crate::guide::glossary), and no attempt is counted.
+///   If it fails, it is [parked](crate::guide::inbox_pattern#glossary), and no attempt is counted.
 ///
 /// A message fails permanently if it has no handler or id, cannot be decoded, or runs out of attempts. A transform's
 /// panics and errors also count, and so do repeated schema errors in inline mode.

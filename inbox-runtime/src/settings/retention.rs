@@ -209,6 +209,9 @@ format_duration(self.processed), format_duration(partitions.period() * MAX_PARTI
 /// The period of creation times that one partition of claims covers. Pass it to [`Retention::partitioned`].
 ///
 /// A claim is kept for up to one period longer than the retention. Changing the period affects only new partitions.
+///
+#[doc = include_str!("../../docs/guide-links.md")]
+#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("../../docs/reference/partitions.md"))]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Partitions {

@@ -19,8 +19,8 @@ pub(crate) const DIRECT: &str = "direct";
 
 /// A source, with the rules for reading the id, type, key, tenant and body of its messages.
 ///
-/// Pass it to [`InboxBuilder::source`](crate::InboxBuilder::source). The [guide](crate::guide::formats) has recipes for
-/// common producers.
+/// Pass it to [`InboxBuilder::source`](crate::InboxBuilder::source). There are [recipes](#recipes) for common
+/// producers below.
 ///
 /// # Examples
 ///
@@ -33,6 +33,9 @@ pub(crate) const DIRECT: &str = "direct";
 /// let builder = builder.source("orders", orders);
 /// # }
 /// ```
+///
+#[doc = include_str!("../../docs/guide-links.md")]
+#[doc = include_str!("../../docs/reference/recipes.md")]
 #[derive(Clone)]
 #[must_use]
 pub struct SourceConfig {
@@ -131,7 +134,7 @@ impl SourceConfig {
     ///
     /// Use only values that the producer keeps the same on every retry, or [`Place::BrokerId`] if it sends none.
     /// `build()` rejects headers that a broker sets. Once a message has been identified, it also rejects a change until
-    /// [an operator accepts it](crate::guide::operating#consumer-records).
+    /// [an operator accepts it](crate::guide::deploying#consumer-records).
     ///
     /// # Examples
     ///
@@ -169,7 +172,7 @@ impl SourceConfig {
     /// is still dead-lettered, and a stored, parked or replayed message is never dropped.
     ///
     /// **A process without a handler drops that handler's messages,** as during a deploy or after a rollback. So does a
-    /// typo in `on`. See [Changing a message's shape](crate::guide::changing_messages).
+    /// typo in `on`. See [Changing a message's shape](crate::guide::formats#changing-a-messages-shape).
     ///
     /// `build()` rejects this for a local source. On NATS, where a message without a
     /// type otherwise has its subject as one, you must also call [`message_type`](Self::message_type).
@@ -277,7 +280,7 @@ impl SourceConfig {
     /// `/`. By default, an HTTP endpoint uses its source name, and other sources have no scope.
     ///
     /// **The scope is part of the stored id,** so `build()` rejects a change until [an operator accepts
-    /// it](crate::guide::operating#consumer-records). When you add a second source, give only the new one a scope.
+    /// it](crate::guide::deploying#consumer-records). When you add a second source, give only the new one a scope.
     /// Choose a scope that no unscoped id starts with.
     ///
     /// # Examples

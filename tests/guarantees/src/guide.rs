@@ -8,7 +8,7 @@ const PAGES: &str = concat!(
 /// Asserts that the guide shows the code that a test file has copied from it.
 ///
 /// Each copy begins with a line such as `// From outbox.md:`, and ends with `// End of the guide's code.`. The page must
-/// contain each of its paragraphs, without `#[rustfmt::skip]`.
+/// contain each of its paragraphs, without `#[rustfmt::skip]`. Its path is relative to the guide's folder.
 pub fn assert_in_guide(test_file: &str) {
     let copies = Vec::from_iter(test_file.split("\n// From ").skip(1));
     assert!(!copies.is_empty(), "the file marks no code as the guide's");

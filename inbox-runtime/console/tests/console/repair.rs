@@ -18,7 +18,7 @@ use inbox_runtime::{
 
 use crate::cli::{inbox, url_of};
 
-const GUIDE: &str = include_str!("../../../docs/guide/repairing-ids.md");
+const GUIDE: &str = include_str!("../../../docs/runbooks/repairing-ids.md");
 
 const WRONG: &str = "payload:/member";
 const RIGHT: &str = "payload:/event_id";

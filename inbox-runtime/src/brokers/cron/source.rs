@@ -20,7 +20,7 @@ const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 /// A source that sends a [`Tick`](crate::brokers::cron::Tick) each time a cron expression matches.
 ///
 /// Every instance sends every tick with the same id, and the claim ensures that only one of them processes it. There is
-/// no leader election. The [guide](crate::guide::sources#scheduled-work) has a complete example.
+/// no leader election. The [module's documentation](crate::brokers::cron) has a complete example.
 ///
 /// # Examples
 ///

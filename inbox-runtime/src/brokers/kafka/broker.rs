@@ -46,7 +46,7 @@ pub struct Kafka {
 impl Kafka {
     /// Creates the settings for a cluster from its bootstrap brokers, a comma-separated list of `host:port`.
     ///
-    /// This does not connect to the cluster. For [TLS and SASL](crate::guide::tls), pass an [`Endpoint`].
+    /// This does not connect to the cluster. For [TLS and SASL](crate::brokers#tls), pass an [`Endpoint`].
     pub fn new(brokers: impl Into<Endpoint>) -> Self {
         Self::at(Locator::Fixed(brokers.into()))
     }

@@ -57,7 +57,7 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// waits. Each time the source is opened, it joins the group as a new member.
 ///
 /// A partition without an offset is read from its start. If its first record is older than the inbox's retention, the
-/// source [stays closed](crate::guide::retention#where-a-source-starts) until somebody sets the offset.
+/// source [stays closed](crate::guide::sources#where-a-source-starts) until somebody sets the offset.
 ///
 /// # Messages
 ///
@@ -97,6 +97,21 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// past the old offset before the next fetch, the client continues from that offset and silently skips the earlier
 /// records.
 ///
+/// # Checks
+///
+/// The inbox rejects automatic commits, `auto.offset.reset=latest`, `read_uncommitted`, and a `group.instance.id` that
+/// is used twice. It warns of unclean leader election.
+///
+/// `latest` would skip records whenever the group's offsets expire. To start a new group at the end of a topic, run
+/// this before its first start. Without `--execute`, the tool only prints the offsets, and still exits with 0.
+///
+/// ```sh
+/// kafka-consumer-groups --bootstrap-server HOST:PORT --group GROUP --topic TOPIC --reset-offsets --to-latest --execute
+/// ```
+///
+/// In Apache Kafka's own distribution, the tool's name ends in `.sh`. If the brokers need TLS or a login, add
+/// `--command-config` with a file of those settings.
+///
 /// # Compression
 ///
 /// The source reads all four of Kafka's codecs: gzip, Snappy, LZ4 and Zstandard.
@@ -125,6 +140,12 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// librdkafka reconnects automatically, and unacknowledged deliveries stay valid as long as the member remains in the
 /// group. If no broker responds for `session.timeout.ms`, the inbox closes the source and opens it again.
+///
+/// While a partition has no leader, the source reads the others, also after a restart. Its backlog is then unknown.
+///
+/// If a cluster's only broker was down for longer than `session.timeout.ms` (45 seconds by default), the group needs
+/// about that long again after the broker is back, before it receives records. With a `group.instance.id` or
+/// `group.protocol=consumer`, it needs about a second.
 ///
 /// The source recovers when its cluster is replaced with an empty one. If you recreate only a topic, stop its consumers
 /// first, because librdkafka can keep its old position and skip the new records.

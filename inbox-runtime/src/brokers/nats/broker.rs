@@ -47,7 +47,7 @@ impl Nats {
     /// Creates the settings for the server at `url`, which has the form `nats://user:password@host:port`.
     ///
     /// Separate the servers of a cluster with commas. The credentials of the first URL that has any are used for all of
-    /// them. The `tls://` scheme uses [TLS](crate::guide::tls).
+    /// them. The `tls://` scheme uses [TLS](crate::brokers#tls).
     ///
     /// Percent-encode special characters in the user and password (`%40` for `@`), or pass an [`Endpoint`], which takes
     /// them unescaped. A user without a password is treated as a token.

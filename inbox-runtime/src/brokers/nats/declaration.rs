@@ -65,7 +65,7 @@ impl ConsumerDeclaration {
     /// Multiple filters must not overlap, and require NATS 2.10 or later.
     ///
     /// An existing consumer must have the same filters, in any order. Only `>` counts as none, because the stream can
-    /// gain subjects. To add, change or remove one, see [Changing a filter](crate::guide::sources#changing-a-filter).
+    /// gain subjects. To add, change or remove one, see [Changing a filter](crate::guide::jetstream#changing-a-filter).
     ///
     /// # Examples
     ///

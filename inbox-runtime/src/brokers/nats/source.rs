@@ -47,8 +47,9 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 ///
 /// # Acks and retries
 ///
-/// A message is acked after it is processed, recognized as a duplicate, [parked](crate::guide::glossary) or
-/// dead-lettered. The inbox never terminates a message, because the dead letter holds everything needed to replay it.
+/// A message is acked after it is processed, recognized as a duplicate, [parked](crate::guide::inbox_pattern#glossary)
+/// or dead-lettered. The inbox never terminates a message, because the dead letter holds everything needed to replay
+/// it.
 ///
 /// Workers do not wait for the server to confirm an ack, but a shutdown does. Up to `prefetch` acks can be unconfirmed,
 /// so the server may count twice that many pending messages. An ack that fails is logged, and causes a duplicate.
@@ -83,7 +84,7 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 ///
 /// At startup and each time the source opens, the inbox checks that:
 ///
-/// - The stream and the consumer exist.
+/// - The stream exists. So does the consumer, unless you [declare](Self::declare) it.
 /// - The consumer is a durable pull consumer that uses explicit acks and delivers payloads.
 /// - `max_ack_pending` is at least the prefetch.
 /// - A [declared](Self::declare) consumer matches its declaration.
@@ -91,6 +92,15 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 ///   [redelivery window](crate::SourceConfig::redelivery_window).
 /// - `max_deliver` is unlimited. Each restart uses up deliveries of every prefetched message, and a message that
 ///   reaches a limit is neither redelivered nor dead-lettered.
+///
+/// A consumer can lose its position if it has `mem_storage` or an `inactive_threshold`, so leave both unset, and the
+/// latter in the stream's consumer limits too. It would then skip messages if its `deliver_policy` is `new`, `last` or
+/// `last_per_subject`, or the stream has `interest` retention, so the inbox rejects those cases. It warns of other
+/// consumers that can lose their position, of in-memory streams, and of size limits that discard old messages. To
+/// change a consumer, see [Recreating a consumer](crate::guide::jetstream).
+///
+/// The user must be allowed to subscribe to `_INBOX.>`. If it has its own prefix instead, pass that to
+/// [`Nats::reply_prefix`].
 ///
 /// If `STREAM.INFO` is denied, the stream is not checked, and you must declare the redelivery window. The source cannot
 /// work without `CONSUMER.INFO`, because it needs the consumer's `ack_wait`.
@@ -152,7 +162,7 @@ impl JetStreamSource {
     ///
     /// By default, the consumer must already exist. The source never creates the stream. If the new consumer's first
     /// message is older than the inbox's retention, the source
-    /// [stays closed](crate::guide::retention#where-a-source-starts) instead.
+    /// [stays closed](crate::guide::sources#where-a-source-starts) instead.
     ///
     /// # Examples
     ///

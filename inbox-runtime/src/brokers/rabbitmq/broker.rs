@@ -70,7 +70,7 @@ impl RabbitMq {
     /// Creates the settings for the server at `url`, which has the form `amqp://user:password@host:port/vhost`.
     ///
     /// If the URL has no path, the virtual host is `/`. To select that one explicitly, write `/%2f`. The `amqps://`
-    /// scheme uses [TLS](crate::guide::tls).
+    /// scheme uses [TLS](crate::brokers#tls).
     ///
     /// For a cluster, separate the nodes' URLs with commas. Each connection tries them in order, and moves on when a
     /// node fails or has not responded for a second. The URLs must have the same scheme and virtual host. A URL without

@@ -81,12 +81,13 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// At startup and each time it is opened, the source checks that the queue is neither a stream nor `auto_delete`. At
 /// startup, it also checks that the delivery limit is at least the handlers' `max_attempts`, and logs a warning for
-/// settings that can drop waiting messages.
+/// settings that can drop waiting messages: a queue that is not durable, `x-expires`, and a TTL or length limit without
+/// a dead letter exchange. A [declaration](Self::declare) that conflicts with the existing queue is rejected.
 ///
 /// AMQP reveals a queue's settings only by rejecting a declaration with different ones. The server therefore logs a
 /// `precondition_failed` error for each setting that you did not pass to [`declare`](Self::declare). Without the
 /// *configure* permission, the source can only detect a stream, and logs a warning. Settings that come from a policy
-/// are never detected.
+/// are never detected. On RabbitMQ 4.2.6 and 4.3.0, the backlog needs that permission too.
 ///
 /// # Delivery limits
 ///
@@ -103,6 +104,18 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// the message. Each restart uses up deliveries of every prefetched message, so the source then warns of a limit below
 /// 100. Keep an alarm on the queue behind that exchange. A message that was dead-lettered and moved back (`x-death`)
 /// counts as redelivered.
+///
+/// Policies are not visible over AMQP, so the source assumes a limit of 20 unless it knows another. To raise the limit,
+/// set a `delivery-limit` policy, and pass its value to [`delivery_limit`](Self::delivery_limit). A restart often uses
+/// up two deliveries, and can use more among several processes without the *configure* permission.
+///
+/// # Replacing a queue
+///
+/// A policy cannot raise a limit that is in the queue's own arguments, and arguments cannot be edited. Create a new
+/// queue instead, and move the bindings, or the producers that name the old queue. Then move its messages, for example
+/// with a shovel. **Delete the old queue only once it is empty,** because RabbitMQ deletes its messages with it. A
+/// message that arrives while both queues are bound reaches both, and its second copy is skipped only [if the first has
+/// left a claim](crate::guide::sources#moving-a-source-back).
 ///
 /// # Examples
 ///
@@ -209,7 +222,8 @@ impl RabbitMqSource {
     ///
     /// `u32::MAX` turns republishing off, so pass it only if the queue never drops messages: it has no limit at all, as
     /// with [`Declaration::unlimited_deliveries`], or a policy gives it a dead letter exchange. In the second case, no
-    /// warning covers the policy's limit, so keep it at 100 or more.
+    /// warning covers the policy's limit, so keep it at 100 or more. **Having no policy is not enough,** because the
+    /// default of 20 then applies.
     ///
     /// # Examples
     ///

@@ -67,7 +67,7 @@ impl Redis {
     /// Only the scheme and host are required. Percent-encode special characters in the user and password (`%40` for
     /// `@`).
     ///
-    /// The `rediss://` scheme uses [TLS](crate::guide::tls).
+    /// The `rediss://` scheme uses [TLS](crate::brokers#tls).
     ///
     /// This does not connect. An invalid URL is reported by [`InboxBuilder::build`](crate::InboxBuilder::build).
     ///

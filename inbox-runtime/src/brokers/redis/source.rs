@@ -34,7 +34,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// name](Self::consumer_name), and then new entries. At least every 5 seconds, it also claims entries whose
 /// [lease](Self::lease) has expired. It uses two connections, so that acks do not wait behind a blocking read.
 ///
-/// Redis cannot delay an entry, so retries wait in memory or are [parked](crate::guide::glossary).
+/// Redis cannot delay an entry, so retries wait in memory or are [parked](crate::guide::inbox_pattern#glossary).
 ///
 /// # Examples
 ///
@@ -53,6 +53,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// `content-type`, `correlation-id` and `key` also set the corresponding properties of the envelope. The entry id
 /// provides the time. It is never used as the message id, because a producer that retries `XADD` gets a new entry id.
 ///
+/// A producer therefore sends a message like this:
+///
+/// ```sh
+/// redis-cli XADD orders '*' message-id order-17 type OrderPlaced payload '{"order_id":17}'
+/// ```
+///
 /// If an entry has no [payload field](Self::payload_field), its payload is a JSON object of its fields. Redis values
 /// are untyped, so `amount 100` becomes `{"amount":"100"}`. A value that is not UTF-8 becomes an array of bytes.
 ///
@@ -60,7 +66,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// The source creates the stream and the group whenever they are missing, at startup or later. A new group starts at
 /// the oldest entry, so nothing is skipped. If that entry is older than the inbox's retention, the source
-/// [stays closed](crate::guide::retention#where-a-source-starts) until you create the group with `XGROUP CREATE`.
+/// [stays closed](crate::guide::sources#where-a-source-starts) until you create the group with `XGROUP CREATE`.
+///
+/// # Checks
+///
+/// The inbox rejects Redis versions before 7, and a fixed address of a Redis Cluster. The source does not follow a
+/// cluster's redirections, so look up the stream's node in [`Redis::from_provider`]. For failovers, use
+/// [`Redis::sentinel`].
+///
+/// It warns of a missing group if the stream has any entries, of an `allkeys-*` eviction policy, and of
+/// `appendonly no`. **With that default, a crash loses the entries since the last snapshot,** and no alert shows that.
+/// You can ignore the warning if your provider makes writes durable in another way.
 ///
 /// # Acks
 ///
@@ -178,7 +194,7 @@ impl RedisSource {
     ///
     /// This setting applies when an entry is read from Redis. A dead letter from before keeps its payload, which is an
     /// object of all fields, so its replay fails again. To repair those too, use a transform instead of this setting,
-    /// and then replay them. A transform changes the source's [id rules](crate::guide::operating#consumer-records).
+    /// and then replay them. A transform changes the source's [id rules](crate::guide::deploying#consumer-records).
     ///
     /// ```
     /// use inbox_runtime::{HandlerError, SourceConfig};

@@ -33,6 +33,9 @@ const MAX_RECEIVES: u32 = 5;
 /// `sqs:ChangeMessageVisibility`. Its [checks](#checks) and its backlog need `sqs:GetQueueAttributes`. If the queue is
 /// encrypted with your own key, it also needs `kms:Decrypt`.
 ///
+/// The source uses your own client, which has the region and the credentials. Add `aws-sdk-sqs` and `aws-config`, and
+/// create the client with `aws_sdk_sqs::Client::new(&aws_config::load_from_env().await)`.
+///
 /// Each request returns at most ten messages, so a prefetch of a few dozen is faster and cheaper than a small one.
 ///
 /// # Examples
@@ -55,7 +58,8 @@ const MAX_RECEIVES: u32 = 5;
 /// reported as down and reopened. SQS also confirms deletes with stale receipts, so even a deleted message can be
 /// redelivered. The inbox then recognizes it as a duplicate.
 ///
-/// When a handler fails, the message waits for its retry in memory or is [parked](crate::guide::glossary).
+/// When a handler fails, the message waits for its retry in memory or is
+/// [parked](crate::guide::inbox_pattern#glossary).
 ///
 /// # Envelope
 ///
@@ -88,6 +92,7 @@ const MAX_RECEIVES: u32 = 5;
 /// - The inbox's retention is longer than the retention periods of the queue and its dead-letter queue combined,
 ///   because messages can be moved back from the dead-letter queue. Without `sqs:GetQueueAttributes` on that queue, the
 ///   inbox assumes the maximum of 14 days for it.
+/// - The visibility timeout is not 0.
 /// - `maxReceiveCount` is greater than 5, or greater than the handlers' `max_attempts` if that is lower.
 ///
 /// A `maxReceiveCount` below 100 gets a warning. Each restart uses up receives of every prefetched message, so a few

@@ -15,7 +15,7 @@ const NOT_BUILT: &str = "TLS is not built in; enable the `tls` feature of inbox-
 /// The certificates for an encrypted connection to RabbitMQ, NATS, Redis or Kafka. Requires the `tls` feature.
 ///
 /// Pass it to [`Endpoint::tls`](super::Endpoint::tls). The server's certificate and host name are always verified. The
-/// `Debug` output never contains the key. For databases and SQS, see [the guide](crate::guide::tls).
+/// `Debug` output never contains the key. For databases and SQS, see [TLS](crate::brokers#tls).
 ///
 /// If a source has a malformed certificate or key, [`InboxBuilder::build`](crate::InboxBuilder::build) fails.
 ///

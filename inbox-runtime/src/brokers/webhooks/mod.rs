@@ -1,6 +1,7 @@
-//! Sources that receive webhooks.
+//! Sources that receive webhooks. Start with [`Webhook`].
 //!
-//! Start with [`Webhook`] or the [guide](crate::guide::webhooks).
+#![doc = include_str!("../../../docs/guide-links.md")]
+#![cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("../../../docs/reference/webhooks.md"))]
 
 mod assignment;
 mod message;

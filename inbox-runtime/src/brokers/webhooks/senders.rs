@@ -306,7 +306,7 @@ impl Scheme for Slack {
 /// The scheme for [GitHub](https://docs.github.com/webhooks) webhooks, which verifies the `X-Hub-Signature-256` header.
 ///
 /// Both of GitHub's content types work, JSON and form. The signature [covers only the
-/// body](crate::guide::webhooks#senders).
+/// body](crate::brokers::webhooks#senders).
 ///
 /// The message id is the `X-GitHub-Delivery` header, and the message type is `X-GitHub-Event`, such as `pull_request`.
 /// Handlers also receive the `X-GitHub-Hook-*` and `X-GitHub-Enterprise-Host` headers. The `ping` that tests a new
@@ -378,7 +378,7 @@ impl Scheme for GitHub {
 /// The scheme for [Shopify](https://shopify.dev/docs/apps/build/webhooks) webhooks, which verifies the
 /// `X-Shopify-Hmac-Sha256` header.
 ///
-/// The signature [covers only the body](crate::guide::webhooks#senders). The message id is the `X-Shopify-Webhook-Id`
+/// The signature [covers only the body](crate::brokers::webhooks#senders). The message id is the `X-Shopify-Webhook-Id`
 /// header, because webhooks with different payloads can share an event id. The message type is `X-Shopify-Topic`, such
 /// as `orders/paid`.
 ///
@@ -443,7 +443,7 @@ impl Scheme for Shopify {
 /// A scheme for senders that put an HMAC-SHA256 of the body in a header.
 ///
 /// The signature may be hexadecimal or Base64, with or without a `sha256=` prefix. It [covers only the
-/// body](crate::guide::webhooks#senders). A [`SourceConfig`](crate::SourceConfig) says where the id and type are.
+/// body](crate::brokers::webhooks#senders). A [`SourceConfig`](crate::SourceConfig) says where the id and type are.
 ///
 /// # Examples
 ///

@@ -25,7 +25,8 @@ use crate::brokers::common::sole_reader;
 /// An HTTP endpoint that delivers its requests to an inbox.
 ///
 /// Add its [`router`](Self::router) to your server, and register the `Webhook` itself as a source. Clones share the
-/// same requests. The [guide](crate::guide::webhooks) has complete examples and lists every status code.
+/// same requests. The [module's documentation](crate::brokers::webhooks) has a complete example, and lists every status
+/// code.
 ///
 /// # Examples
 ///
@@ -202,7 +203,7 @@ impl Webhook {
     /// Returns an axum router for this endpoint.
     ///
     /// Pass it to `axum::serve`, or merge or nest it into your own router. Middleware must not modify a signed body.
-    /// The router limits only bodies, so a public endpoint needs [a proxy](crate::guide::webhooks#limits).
+    /// The router limits only bodies, so a public endpoint needs [a proxy](crate::brokers::webhooks#limits).
     ///
     /// Set all options first, because later changes do not affect the router. If the path is invalid, the router is
     /// empty and `build()` reports the error.

@@ -71,7 +71,7 @@ async fn each_setting_in_the_guide_acts_like_its_builder_method() {
             .calls_in_flight("billing", 50)
             .rate_limit("provider", Rate::per_second(10))
     };
-    let guide = include_str!("../../../docs/guide/settings.md");
+    let guide = include_str!("../../../docs/reference/settings.md");
     let toml = guide.split("```").find_map(|it| it.strip_prefix("toml"));
     let variables = [
         ("CONCURRENCY", "6"),

@@ -14,7 +14,7 @@ use crate::db::values::status::{IS_CLAIMED, IS_WAITING};
 
 /// The waiting messages that [`Messages::reassign`](crate::admin::Messages::reassign) moves, and where they go.
 ///
-/// They always keep their consumer, even if you have [renamed it](crate::guide::production#renaming-a-consumer).
+/// They always keep their consumer, even if you have [renamed it](crate::guide::renaming).
 ///
 /// # Examples
 ///

@@ -73,7 +73,7 @@ pub enum MigrationError {
         /// The configured name of the table.
         table: String,
     },
-    /// A later release has migrated the tables, and [no longer allows](crate::guide::tables) this one to use them.
+    /// A later release has migrated the tables, and [no longer allows](crate::schema) this one to use them.
     #[error("{}", too_new(*required, *supported))]
     TablesTooNew {
         /// The oldest schema version that may use the tables.

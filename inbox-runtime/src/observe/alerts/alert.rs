@@ -98,7 +98,7 @@ pub enum AlertKind {
     PoolExhausted,
     /// A process cannot use the database, because connecting or polling fails or times out.
     DatabaseUnavailable,
-    /// The [Citus](crate::guide::citus) coordinator cannot reach a worker node. The detail names each such node.
+    /// The [Citus](crate::schema#citus) coordinator cannot reach a worker node. The detail names each such node.
     DatabaseNodeDown,
     /// A commit timed out and no trial commit has succeeded yet, or ten commits in a row had an unknown outcome.
     CommitsStalled,

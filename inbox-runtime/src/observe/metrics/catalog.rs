@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn the_guide_lists_every_metric_and_no_other() {
-        let guide = include_str!("../../../docs/guide/monitoring.md");
+        let guide = include_str!("../../../docs/reference/metrics.md");
         let rows = guide
             .lines()
             .filter(|line| line.starts_with("| `inbox.") || line.starts_with("| `messaging."));

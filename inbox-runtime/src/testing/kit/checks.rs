@@ -184,8 +184,8 @@ where
     /// Makes each of the handler's SQL statements fail once, and checks that the handler returns the error.
     ///
     /// Returns notes about [unchecked statements](Self#unchecked-statements). These include the statements in a
-    /// savepoint, because a handler may recover from their errors. It also notes a [loan](crate::guide::other_drivers)
-    /// in which nothing connected.
+    /// savepoint, because a handler may recover from their errors. It also notes a
+    /// [loan](https://docs.rs/inbox-lend/latest/inbox_lend/) in which nothing connected.
     pub async fn swallowed_errors(&mut self) -> Vec<String> {
         let (process, baseline) = self.begin().await;
         let calls = |points: &[FailPoint]| {

@@ -31,8 +31,9 @@ use crate::routing::Route;
 /// # Panics
 ///
 /// The methods panic if the test cannot continue, for example because the configuration is invalid, the database is
-/// unavailable, a table is missing, or a handler blocks its thread during a [loan](crate::guide::other_drivers).
-/// A handler's failure does not panic, and is returned as a [`TestOutcome`].
+/// unavailable, a table is missing, or a handler blocks its thread during a
+/// [loan](https://docs.rs/inbox-lend/latest/inbox_lend/). A handler's failure does not panic, and is returned as a
+/// [`TestOutcome`].
 ///
 /// # Cancel safety
 ///

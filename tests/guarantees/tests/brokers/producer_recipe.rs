@@ -12,7 +12,7 @@ use lapin::options::QueueDeleteOptions;
 use serde_json::Value;
 use sqlx::Postgres;
 
-// From producers.md:
+// From outbox.md:
 
 #[rustfmt::skip]
 async fn announce(publisher: &RabbitMqPublisher, id: i64) -> Result<(), BoxError> {

@@ -15,7 +15,7 @@ use sqlx::Postgres;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-// From webhooks.md:
+// From ../reference/webhooks.md:
 
 const PAYMENTS: &str = "CREATE TABLE payments (invoice text PRIMARY KEY, cents bigint NOT NULL)";
 

@@ -6,7 +6,7 @@ use inbox_runtime::admin::{AdminError, Filter};
 use inbox_runtime::{Envelope, InboxBuilder, Tx, inbox_handler};
 use sqlx::Postgres;
 
-// From changing-messages.md:
+// From formats.md:
 
 #[derive(serde::Deserialize)]
 struct OrderV1 {

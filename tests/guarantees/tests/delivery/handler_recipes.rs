@@ -14,7 +14,7 @@ use inbox_runtime::testing::message;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 use sqlx::Postgres;
 
-// From 02-handlers.md:
+// From handlers.md:
 
 #[rustfmt::skip]
 async fn try_to_add_receipt(tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
@@ -65,7 +65,7 @@ fn configure(builder: InboxBuilder<Postgres>) -> InboxBuilder<Postgres> {
 
 // End of the guide's code.
 
-// From middleware.md:
+// From ../reference/middleware.md:
 
 #[rustfmt::skip]
 async fn with_tenant(mut call: HandlerCall<'_, Postgres>) -> Result<Handled<'_, Postgres>, HandlerError> {

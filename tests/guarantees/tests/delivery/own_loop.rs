@@ -1,4 +1,4 @@
-//! The consumer loop that opens the guide's chapter "Using your own consumer loop".
+//! The consumer loop that opens "Using your own consumer loop", in the documentation of `Processor`.
 
 use inbox_guarantees::deployment::Deployment;
 use inbox_guarantees::{OrderPlaced, TestDatabase as _, assert_in_guide, bill, eventually, order};
@@ -13,7 +13,7 @@ use tokio::sync::mpsc::{
     UnboundedReceiver, UnboundedSender, WeakUnboundedSender, unbounded_channel,
 };
 
-// From own-consumer-loop.md:
+// From ../reference/own-consumer-loop.md:
 
 async fn run(pool: PgPool, queue: Queue) -> Result<(), BoxError> {
     let builder = Inbox::builder(pool).register(charge::handler());

@@ -11,7 +11,7 @@ use inbox_runtime::{
 use serde_json::{Value, json};
 use sqlx::Sqlite;
 
-// From formats.md:
+// From ../reference/recipes.md:
 
 fn mass_transit(source: SourceConfig) -> SourceConfig {
     source

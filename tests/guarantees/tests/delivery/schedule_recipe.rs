@@ -9,7 +9,7 @@ use inbox_runtime::testing::{TestInbox, TestOutcome, tick};
 use inbox_runtime::{BoxError, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
-// From sources.md:
+// From ../reference/cron.md:
 
 #[rustfmt::skip]
 #[inbox_handler(consumer = "settlement", from = "nightly", mode = "stored", timeout = "20m")]

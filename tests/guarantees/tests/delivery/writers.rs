@@ -5,7 +5,7 @@ use inbox_guarantees::{OrderPlaced, Sandbox, bill, order};
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/finding.md");
+const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/runbooks/finding.md");
 
 #[inbox_handler(consumer = "inline", on = "OrderPlaced")]
 async fn charge(

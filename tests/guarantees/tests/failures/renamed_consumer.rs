@@ -9,7 +9,7 @@ use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Postgres;
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/production.md");
+const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/runbooks/renaming.md");
 
 #[inbox_handler(consumer = "billing", on = "OrderPlaced")]
 async fn before(

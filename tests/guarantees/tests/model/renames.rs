@@ -24,8 +24,8 @@ use inbox_runtime::{
 
 use crate::process::{Process, Script};
 
-const PRODUCTION: &str = include_str!("../../../../inbox-runtime/docs/guide/production.md");
-const LOCAL: &str = include_str!("../../../../inbox-runtime/docs/guide/local-messages.md");
+const RENAMING: &str = include_str!("../../../../inbox-runtime/docs/runbooks/renaming.md");
+const LOCAL: &str = include_str!("../../../../inbox-runtime/docs/runbooks/moving-jobs.md");
 
 const HOUR: Duration = Duration::from_hours(1);
 
@@ -305,7 +305,7 @@ on_each_database_tiered!(
         }
         service.kill(billing::register(service.reading("empty"))).await;
         // Two commits can be in flight at the kill. The rejected message is still leased, or dead-lettered again.
-        assert!(service.left(PRODUCTION).await >= 1);
+        assert!(service.left(RENAMING).await >= 1);
         renamed.stop().await;
 
         // After the rollback, it is the new name that needs the separate process.
@@ -320,7 +320,7 @@ on_each_database_tiered!(
         let separate = billing::register(service.reading("empty")).start().await;
         service.send("again").await;
         service.finish("billing").await;
-        assert_eq!(service.left(PRODUCTION).await, 0);
+        assert_eq!(service.left(RENAMING).await, 0);
         separate.stop().await;
         service.finish("payments").await;
         renamed.stop().await;

@@ -12,7 +12,7 @@ use inbox_runtime::{HandlerError, Inbox, MessageId, Tx, inbox_handler, shutdown_
 use sqlx::Postgres;
 use sqlx::postgres::PgPoolOptions;
 
-// From production.md:
+// From monitoring.md:
 
 async fn run(inbox: Inbox<sqlx::Postgres>, limit: Duration) {
     let monitor = inbox.monitor();

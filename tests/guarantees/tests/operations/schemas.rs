@@ -13,7 +13,7 @@ use inbox_runtime::{HandlerError, MessageId, SourceConfig, State, Tx, inbox_hand
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{PgPool, Postgres};
 
-const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/tables.md");
+const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/runbooks/moving-tables.md");
 
 #[derive(Clone, Copy)]
 struct IsFixed(bool);

@@ -104,7 +104,7 @@ async fn the_service_runs_on_the_smallest_pool_that_the_guide_allows() {
             .calls_in_flight("mail", 50)
     };
 
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/settings.md");
+    let guide = include_str!("../../../../inbox-runtime/docs/guide/scaling.md");
     let shown = guide.split("```").find_map(|it| it.strip_prefix("text"));
     let shown = shown.unwrap().trim().replace('\n', " ");
     let error = with_connections(9).build().await.unwrap_err().to_string();

@@ -8,7 +8,7 @@ use crate::post::Fault;
 use crate::producer::Producer;
 
 fn statement() -> &'static str {
-    let guide = include_str!("../../../../inbox-runtime/docs/guide/other-drivers.md");
+    let guide = include_str!("../../../../inbox-runtime/docs/guide/outbox.md");
     let (_, rest) = guide.split_once("```sql\n").unwrap();
     rest.split_once("```").unwrap().0
 }

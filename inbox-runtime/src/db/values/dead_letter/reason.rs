@@ -31,8 +31,9 @@ pub enum DeadLetterReason {
     /// The handler committed the inbox's transaction itself. The claim is kept, and an operator must check whether the
     /// handler's changes are complete.
     HandlerCommitted,
-    /// The transaction ended while the handler ran behind a [transaction pooler](crate::guide::databases#postgresql),
-    /// so its later writes may have been committed without a claim. Only a forced replay runs the message.
+    /// The transaction ended while the handler ran behind a [transaction
+    /// pooler](crate::guide::databases#hosted-postgresql-and-poolers), so its later writes may have been committed
+    /// without a claim. Only a forced replay runs the message.
     EscapedWrites,
     /// The consumer has an open or discarded dead letter with the same id and another type or payload. Only a
     /// forced replay runs the message.

@@ -1,4 +1,4 @@
-//! The code in the guide's chapter "Using another driver".
+//! The code in the documentation of `inbox-lend`.
 
 mod blocking;
 mod commit_then_send;
@@ -6,7 +6,7 @@ mod held_pool;
 
 #[test]
 fn every_example_in_the_chapter_is_tested() {
-    let guide = include_str!("../../../../../inbox-runtime/docs/guide/other-drivers.md");
+    let guide = include_str!("../../../../../inbox-runtime/lend/docs/other-drivers.md");
     let sources = [
         include_str!("../../../../../examples/diesel/src/main.rs"),
         include_str!("blocking.rs"),
