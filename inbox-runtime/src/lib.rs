@@ -70,7 +70,7 @@
 //!   details of the message.
 //! - [`Batch`] passes many messages to one call of a handler.
 //! - [`Steps`] runs calls to external services and stores their results.
-//! - [`handler`] has options and hooks, and [`middleware`] [wraps handlers](InboxBuilder::middleware).
+//! - [`handler`] has options and hooks, and [`middleware`] wraps handlers, as [`InboxBuilder::middleware`] shows.
 //!
 //! To run handlers:
 //!

@@ -221,9 +221,9 @@ impl RabbitMqSource {
     /// [Delivery limits](Self#delivery-limits).
     ///
     /// `u32::MAX` turns republishing off, so pass it only if the queue never drops messages: it has no limit at all, as
-    /// with [`Declaration::unlimited_deliveries`], or a policy gives it a dead letter exchange. In the second case, no
-    /// warning covers the policy's limit, so keep it at 100 or more. **Having no policy is not enough,** because the
-    /// default of 20 then applies.
+    /// with [`Declaration::unlimited_deliveries`] if no policy sets one, or a policy gives it a dead letter exchange.
+    /// In the second case, no warning covers the policy's limit, so keep it at 100 or more. **Having no policy is not
+    /// enough,** because the default of 20 then applies.
     ///
     /// # Examples
     ///

@@ -69,6 +69,10 @@ fn debezium_changes(source: SourceConfig, schemas_enable: bool) -> SourceConfig 
         .retries_vary(true)
 }
 
+// End of the guide's code.
+
+// From formats.md:
+
 #[rustfmt::skip]
 async fn with_body(envelope: Envelope) -> Result<Envelope, HandlerError> {
     let name = envelope.text_at("/object").ok_or_else(|| HandlerError::reject("expected a reference"))?;
