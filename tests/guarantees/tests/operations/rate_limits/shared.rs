@@ -318,7 +318,7 @@ on_each_database_tiered!(
                 assert_eq!(sandbox.ledger_rows(first).await, 1);
                 let (messages, filter) = (
                     sandbox.admin().await.messages(),
-                    Filter::new().message_id(second),
+                    Filter::new().message_ids([second]),
                 );
                 let turn = Box::pin(messages.waiting(&filter)).await.unwrap()[0].next_attempt_at;
                 turn.duration_since(SystemTime::now())
