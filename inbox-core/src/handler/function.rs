@@ -172,7 +172,7 @@ impl<Db: Database> HandlerFn<Db> {
 
     /// Overrides the attribute's `messages_per_transaction`. See [`timeout`](Self::timeout) for an example.
     ///
-    /// The handler must meet the [conditions](macro@crate::inbox_handler#shared-transactions) for sharing.
+    /// The handler must meet the conditions in "Shared transactions", in the reference of `inbox_handler`.
     pub const fn messages_per_transaction(mut self, messages: usize) -> Self {
         self.spec.messages_per_transaction = Some(messages);
         self

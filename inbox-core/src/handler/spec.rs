@@ -171,7 +171,7 @@ impl HandlerSpec {
 
     /// Lets up to this many waiting messages share a transaction. By default, each has its own.
     ///
-    /// The handler must meet the [conditions](macro@crate::inbox_handler#shared-transactions) for sharing.
+    /// The handler must meet the conditions in "Shared transactions", in the reference of `inbox_handler`.
     #[must_use]
     pub const fn messages_per_transaction(mut self, messages: usize) -> Self {
         self.messages_per_transaction = Some(messages);
