@@ -16,13 +16,14 @@ use crate::document::{Part, Row};
 use crate::{Result, ledger};
 
 const ABOUT: &str = "\
-Three processes with the default settings share one limit, on PostgreSQL on loopback. Each message makes one call to a
-mock service, which refuses any call above the limit in a sliding window of one second. A run has four phases of
-8 seconds. The first begins with the backlog's arrival, the second with a deploy of one process, the third with a kill
-and a restart, and the fourth is undisturbed. Finally, the service answers with a `Retry-After` of 3 seconds.
+Three processes with the default settings share one limit, on PostgreSQL on loopback. Their messages call a mock
+service, which refuses any call above the limit in a sliding window of one second. A run has four phases of 8 seconds.
+The first begins with the backlog's arrival, the second with a deploy of one process, the third with a kill and a
+restart, and the fourth is undisturbed. Finally, the service answers with a `Retry-After` of 3 seconds.
 
 The quota and the refusals cover the four phases. The transactions are those of the fourth, including rollbacks, polls
-and reports. The last column counts the calls that arrived between the first `Retry-After` and the end of that wait.";
+and reports. The last column counts the calls that arrived between the first `Retry-After` and the end of that wait.
+At 1,000 calls a second, the steps themselves can use up a small machine: compare the row `calls-1000`.";
 
 const PHASE: Duration = Duration::from_secs(8);
 
@@ -33,8 +34,12 @@ const TRANSACTIONS: &str =
     "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()";
 
 pub(crate) fn part(database: &Database) -> Part<'_> {
-    let row = |name, description, per_second, messages| {
-        Row::new(name, description, measure(database, per_second, messages))
+    let row = |name, description, per_second, messages, calls| {
+        Row::new(
+            name,
+            description,
+            measure(database, per_second, messages, calls),
+        )
     };
     Part {
         name: "limits",
@@ -43,14 +48,21 @@ pub(crate) fn part(database: &Database) -> Part<'_> {
         columns: "limit and backlog | quota used | calls refused | transactions per call | calls after `Retry-After`"
             .to_owned(),
         rows: vec![
-            row("limit-10-short", "10 calls a second, 1,000 messages", 10, 1_000),
-            row("limit-10", "10 calls a second, 10,000 messages", 10, 10_000),
-            row("limit-1000", "1,000 calls a second, 150,000 messages", 1_000, 150_000),
+            row("limit-10-short", "10 calls a second, 1,000 messages", 10, 1_000, 1),
+            row("limit-10", "10 calls a second, 10,000 messages", 10, 10_000, 1),
+            row("limit-100", "100 calls a second, 10,000 messages", 100, 10_000, 1),
+            row("limit-1000", "1,000 calls a second, 150,000 messages", 1_000, 150_000, 1),
+            row("limit-1000-steps", "1,000 calls a second, 15,000 messages with 20 calls each", 1_000, 15_000, 20),
         ],
     }
 }
 
-async fn measure(database: &Database, per_second: u32, messages: usize) -> Result<String> {
+async fn measure(
+    database: &Database,
+    per_second: u32,
+    messages: usize,
+    calls: u32,
+) -> Result<String> {
     database.empty().await?;
     let pool = database.pool(Path::Direct, 1).await?;
     let provider = Provider::start(per_second).await?;
@@ -60,6 +72,7 @@ async fn measure(database: &Database, per_second: u32, messages: usize) -> Resul
             provider,
             per_second,
             messages,
+            calls,
         })
         .await
     };

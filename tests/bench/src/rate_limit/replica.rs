@@ -21,12 +21,14 @@ use crate::{Result, ledger};
 /// If this variable holds a [`Job`], the program runs as a replica.
 pub(crate) const JOB: &str = "INBOX_BENCH_REPLICA_JOB";
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Job {
     pub(super) provider: SocketAddr,
     pub(super) per_second: u32,
     /// The number of messages in this replica's own source.
     pub(super) messages: usize,
+    /// The number of calls that each message makes.
+    pub(super) calls: u32,
 }
 
 pub(super) struct Replica(Child);
@@ -78,7 +80,7 @@ pub(crate) async fn work(job: &str) -> Result<()> {
         .source(SOURCE, source.clone())
         .rate_limit(LIMIT, Rate::per_second(job.per_second))
         .register(calling::handler())
-        .state(job.provider);
+        .state(job);
     let inbox = inbox.build().await?;
     tokio::spawn(async move { source.deliver(messages).await });
     inbox.run_until(async { _ = input.read_u8().await }).await;
@@ -90,9 +92,15 @@ async fn calling(
     order: OrderPlaced,
     steps: Steps<Postgres>,
     id: MessageId,
-    State(provider): State<SocketAddr>,
+    State(job): State<Job>,
 ) -> std::result::Result<(), HandlerError> {
-    steps.limited(LIMIT).run("call", |_| call(provider)).await?;
+    for number in 0..job.calls {
+        let name = format!("call-{number}");
+        steps
+            .limited(LIMIT)
+            .run(&name, |_| call(job.provider))
+            .await?;
+    }
     let mut tx = steps.begin().await;
     Ok(charge(order, &mut tx, id).await?)
 }
