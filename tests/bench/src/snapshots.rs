@@ -63,7 +63,14 @@ trait Dialect: Ledger {
 impl Dialect for Postgres {
     const BEGIN_SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ";
     // Autovacuum is off, so the plans for empty tables would otherwise last for the whole run.
-    const ANALYZE: Option<&str> = Some("ANALYZE");
+    // An index that sqlxmq leaves in its schema can be analyzed only with that schema in the search path.
+    const ANALYZE: Option<&str> = Some(
+        "DO $$ DECLARE name text; BEGIN \
+             FOR name IN SELECT tablename FROM pg_tables WHERE schemaname = 'public' LOOP \
+                 EXECUTE format('ANALYZE %I', name); \
+             END LOOP; \
+         END $$",
+    );
 }
 
 impl Dialect for MySql {
