@@ -49,8 +49,8 @@ catalog! {
     ATTENTION "inbox.needs_attention" "1 if an alert concerns this process, its consumers or the outbox.";
     SOURCE_BACKLOG "inbox.source.backlog" "The broker's count of the messages in its backlog.";
     OLDEST "inbox.consumer.oldest" in Seconds "Age of the consumer's oldest unfinished message.";
-    DUE "inbox.consumer.due" "Due messages in the database.";
-    BACKLOG "inbox.consumer.backlog" "Messages in the consumer's sources, prefetched, due or running.";
+    DUE "inbox.consumer.due" "Due or rate-limited messages in the database.";
+    BACKLOG "inbox.consumer.backlog" "Messages in the consumer's sources, prefetched, due, rate-limited or running.";
     BEHIND "inbox.consumer.behind" "1 if the consumer is behind.";
     DEAD_LETTERS "inbox.dead_letters" "Dead letters that have not been replayed or discarded.";
     WAITING "inbox.waiting.messages" "Messages waiting in the database.";
