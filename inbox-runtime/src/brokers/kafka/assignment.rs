@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use super::member::Options;
 use super::poller::Poller;
 use super::state::{Shared, State};
+use super::thread::ClientThread;
 
 /// Starts the poller's thread, and returns once it has subscribed.
 pub(super) async fn new(options: Options) -> Result<Assignment, SourceError> {
@@ -20,21 +21,23 @@ pub(super) async fn new(options: Options) -> Result<Assignment, SourceError> {
         match Poller::new(options, Arc::clone(&shared)) {
             Ok(poller) => {
                 // If the caller is gone, the session is dropped, which ends the poller.
-                drop(respond.send(Ok(Arc::new(Session { shared }))));
+                drop(respond.send(Ok(Session {
+                    shared,
+                    thread: None,
+                })));
                 poller.run();
             }
             Err(error) => drop(respond.send(Err(error))),
         }
     };
-    std::thread::Builder::new()
-        .name("inbox-kafka".to_owned())
-        .spawn(run)
-        .map_err(|error| {
-            SourceError::with_source("cannot start the Kafka consumer thread", error)
-        })?;
-    let session = subscribed
+    let thread = ClientThread::spawn("inbox-kafka", run).map_err(|error| {
+        SourceError::with_source("cannot start the Kafka consumer thread", error)
+    })?;
+    let mut session = subscribed
         .await
         .map_err(|_| SourceError::new("the Kafka consumer thread exited unexpectedly"))??;
+    session.thread = Some(thread);
+    let session = Arc::new(session);
     Ok(Assignment::new(
         Box::new(KafkaDeliveries(Arc::clone(&session))),
         session,
@@ -44,6 +47,8 @@ pub(super) async fn new(options: Options) -> Result<Assignment, SourceError> {
 /// The state shared by both halves of an assignment. Dropping it leaves the group.
 struct Session {
     shared: Arc<Shared>,
+    /// The poller's thread, once that has handed the session over.
+    thread: Option<ClientThread>,
 }
 
 impl Session {

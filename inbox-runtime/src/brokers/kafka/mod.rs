@@ -18,6 +18,7 @@ mod publisher;
 mod settings;
 mod source;
 mod state;
+mod thread;
 mod token;
 mod topic;
 mod window;

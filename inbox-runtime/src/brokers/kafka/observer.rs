@@ -20,6 +20,7 @@ use super::context::{Client, events};
 use super::gap::deleted;
 use super::member::check_topic;
 use super::message::timestamp;
+use super::thread::ClientThread;
 use super::token::Token;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,7 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 type Request = Box<dyn FnOnce(&Group) + Send>;
 
 /// The client's thread, which ends when this is dropped. A blocking task would delay the runtime's shutdown.
-pub(super) struct Observer(mpsc::Sender<Request>);
+pub(super) struct Observer {
+    requests: mpsc::Sender<Request>,
+    _thread: ClientThread,
+}
 
 impl Observer {
     pub(super) fn start(
@@ -59,11 +63,12 @@ impl Observer {
                 events(&group.client).for_each(drop);
             }
         };
-        std::thread::Builder::new()
-            .name("inbox-kafka-observer".to_owned())
-            .spawn(serve)
+        let thread = ClientThread::spawn("inbox-kafka-observer", serve)
             .map_err(|error| SourceError::with_source("cannot start a thread for Kafka", error))?;
-        Ok(Self(requests))
+        Ok(Self {
+            requests,
+            _thread: thread,
+        })
     }
 
     /// Runs `reading` on the client's thread.
@@ -73,7 +78,7 @@ impl Observer {
     ) -> Result<T, SourceError> {
         let (respond, response) = oneshot::channel();
         drop(
-            self.0
+            self.requests
                 .send(Box::new(|group| drop(respond.send(reading(group))))),
         );
         let result = response
