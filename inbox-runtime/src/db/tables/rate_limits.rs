@@ -85,7 +85,8 @@ impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
                 .any(|(consumer, _)| consumers.contains(consumer))
             {
                 let (mut permits, now) = self.lock(&name).await?;
-                permits.restart();
+                let last_due = self.last_due(&permits).await?;
+                permits.restart(last_due);
                 self.write(&name, &permits, now).await?;
             }
         }
@@ -102,6 +103,16 @@ impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
         let Some(length) = permits.doubtful_queue(interval) else {
             return Ok(());
         };
+        let found = self.last_due(permits).await?;
+        // The newest tickets belong to messages that are not parked yet.
+        if found < length / 2 {
+            permits.shorten_queue(found);
+        }
+        Ok(())
+    }
+
+    /// Returns the time until the last parked message that may hold a ticket is due.
+    async fn last_due(&mut self, permits: &Permits) -> sqlx::Result<Duration> {
         let mut found = Duration::ZERO;
         for (consumer, last_ticket) in permits.waits() {
             let select = format!(
@@ -113,11 +124,7 @@ impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
                 found = found.max(row.age(0)?);
             }
         }
-        // The newest tickets belong to messages that are not parked yet.
-        if found < length / 2 {
-            permits.shorten_queue(found);
-        }
-        Ok(())
+        Ok(found)
     }
 
     /// Returns who waits for which limit, the most messages first. Counts stop at `max`.

@@ -107,7 +107,8 @@ impl Permits {
 
     /// Forgets the tickets that are due after this time.
     pub(crate) fn shorten_queue(&mut self, length: Duration) {
-        for end in [&mut self.next_ticket, &mut self.next_priority_ticket] {
+        let ends = [&mut self.next_ticket, &mut self.next_priority_ticket];
+        for end in ends.into_iter().chain(self.waits.values_mut()) {
             *end = micros(length).min(*end);
         }
     }
@@ -118,10 +119,11 @@ impl Permits {
         self.record_wait(consumer, micros(time));
     }
 
-    /// Ends the hold and forgets the tickets, because their holders are about to ask again.
-    pub(crate) fn restart(&mut self) {
-        self.held_until = self.held_until.min(0);
-        self.shorten_queue(Duration::ZERO);
+    /// Ends the hold and forgets the tickets, because their holders are about to ask again. Any that stay parked are
+    /// due by `last_due`.
+    pub(crate) fn restart(&mut self, last_due: Duration) {
+        self.shorten_queue(last_due);
+        (self.held_until, self.next_ticket, self.next_priority_ticket) = (0, 0, 0);
     }
 
     /// Returns the consumers that have had to wait recently, with the time until the last of their tickets is due.

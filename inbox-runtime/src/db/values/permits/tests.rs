@@ -145,7 +145,7 @@ fn an_operators_retries_end_a_hold_and_apply_a_higher_rate() {
         run.interval /= 10;
         let since = run.now;
         for calls in [200, 300] {
-            run.permits.restart();
+            run.permits.restart(Duration::ZERO);
             run.due = run.due.iter().map(|_| Reverse((run.now, true))).collect();
             run.run_until_calls(calls);
         }

@@ -9,7 +9,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, from_orders,
     on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{ConsumerState, Filter};
+use inbox_runtime::admin::{ConsumerState, Filter, Status};
 use inbox_runtime::config::Rate;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
@@ -203,6 +203,43 @@ on_each_database_tiered!(
         sandbox
             .assert_stored_exactly(ids(5).chain(["busy".to_owned()]))
             .await;
+    }
+
+    #[inbox_handler(consumer = "billing", on = "Reminder")]
+    async fn postponed(_: OrderPlaced, _: &mut Tx<Db>) -> Result<(), HandlerError> {
+        Err(HandlerError::postpone(HOUR / 2, "it is too soon"))
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_hold_that_has_ended_is_not_blamed_for_other_delays() {
+        let (sandbox, provider) = (Db::fresh(2).await, Provider::default());
+        let inbox = replica(&sandbox, &provider, Rate::per_second(100)).await;
+        let inbox = inbox
+            .register(charge::handler())
+            .register(postponed::handler());
+        let inbox = inbox.report_interval(Duration::from_millis(100));
+        let (running, admin) = (inbox.start().await, sandbox.admin().await);
+        let status = async || Box::pin(admin.status()).await.unwrap();
+        let limited =
+            |status: &Status| status.rate_limits.iter().map(|it| it.messages).sum::<u64>();
+        sandbox.deliver(order("busy")).await;
+        eventually("one message waits", || async {
+            limited(&status().await) == 1
+        })
+        .await;
+        assert_eq!(retry_all(&sandbox).await, 1);
+        sandbox.until_count(1, "ledger").await;
+
+        let reminder = order("reminder").message_type("Reminder");
+        sandbox.deliver(reminder).await;
+        let parked_at = admin.now().await.unwrap();
+        eventually("the reminder is counted", || async {
+            status().await.counted_at > parked_at
+        })
+        .await;
+        assert_eq!(limited(&status().await), 0);
+        running.stop().await;
+        assert_eq!(sandbox.ledger().await, ["busy"]);
     }
 
     mod slow {
