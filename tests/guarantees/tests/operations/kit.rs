@@ -31,19 +31,6 @@ pub(super) async fn panic_of(test: impl Future) -> String {
     *panic.downcast().unwrap()
 }
 
-/// Asserts that `file` has the guide's example from `start` to its end, apart from white space.
-pub(super) fn assert_copied(guide: &str, start: &str, file: &str) {
-    let squeezed = |code: &str| String::from_iter(code.split_whitespace());
-    let example = guide[guide.find(start).unwrap()..]
-        .split("```")
-        .next()
-        .unwrap();
-    assert!(
-        squeezed(file).contains(&squeezed(example)),
-        "the guide differs:\n{example}"
-    );
-}
-
 async fn check_all<Db: TestDatabase>(
     sandbox: &Sandbox<Db>,
     handler: fn() -> HandlerFn<Db>,

@@ -10,7 +10,7 @@ use inbox_runtime::testing::{TestInbox, message};
 use inbox_runtime::{Envelope, HandlerError, InboxBuilder, State, Steps, Tx, inbox_handler};
 use sqlx::{AssertSqlSafe, Postgres};
 
-use super::kit::{assert_copied, panic_of};
+use super::kit::panic_of;
 
 const GUIDE: &str = include_str!("../../../../inbox-runtime/docs/guide/ordering.md");
 
@@ -29,42 +29,44 @@ mod guide {
     use inbox_runtime::{Tx, inbox_handler};
     use sqlx::{PgPool, Postgres};
 
-    #[derive(serde::Serialize, serde::Deserialize)]
-    struct Change {
-        id: i64,
-        version: i64,
-        status: String,
-    }
+// From ordering.md:
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Change {
+    id: i64,
+    version: i64,
+    status: String,
+}
 
-    #[inbox_handler(consumer = "subscriptions")]
-    async fn save(change: Change, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
-        let upsert = "INSERT INTO subscriptions (id, version, status) VALUES ($1, $2, $3)
-                      ON CONFLICT (id) DO UPDATE SET version = $2, status = $3";
-        sqlx::query(upsert).bind(change.id).bind(change.version).bind(change.status).execute(tx).await?;
-        Ok(())
-    }
+#[inbox_handler(consumer = "subscriptions")]
+async fn save(change: Change, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+    let upsert = "INSERT INTO subscriptions (id, version, status) VALUES ($1, $2, $3)
+                  ON CONFLICT (id) DO UPDATE SET version = $2, status = $3";
+    sqlx::query(upsert).bind(change.id).bind(change.version).bind(change.status).execute(tx).await?;
+    Ok(())
+}
 
-    // Call this from a `#[sqlx::test]`.
-    async fn a_canceled_subscription_stays_canceled(pool: PgPool) {
-        let inbox = TestInbox::start(&pool, |inbox| inbox.register(save::handler())).await;
-        let events = |n| {
-            let change = |version, status: &str| Change { id: n, version, status: status.into() };
-            [
-                message(format!("created-{n}"), &change(1, "trial")),
-                message(format!("updated-{n}"), &change(2, "active")),
-                message(format!("canceled-{n}"), &change(3, "canceled")),
-            ]
-        };
-        let status = async |n| {
-            sqlx::query_scalar("SELECT status FROM subscriptions WHERE id = $1").bind(n).fetch_one(&pool).await
-        };
-        let status: String = inbox.check_every_order(events, status).await;
-        assert_eq!(status, "canceled");
-    }
+// Call this from a `#[sqlx::test]`.
+async fn a_canceled_subscription_stays_canceled(pool: PgPool) {
+    let inbox = TestInbox::start(&pool, |inbox| inbox.register(save::handler())).await;
+    let events = |n| {
+        let change = |version, status: &str| Change { id: n, version, status: status.into() };
+        [
+            message(format!("created-{n}"), &change(1, "trial")),
+            message(format!("updated-{n}"), &change(2, "active")),
+            message(format!("canceled-{n}"), &change(3, "canceled")),
+        ]
+    };
+    let status = async |n| {
+        sqlx::query_scalar("SELECT status FROM subscriptions WHERE id = $1").bind(n).fetch_one(&pool).await
+    };
+    let status: String = inbox.check_every_order(events, status).await;
+    assert_eq!(status, "canceled");
+}
+// End of the guide's code.
 
     #[tokio::test]
     async fn a_late_update_that_reactivates_a_subscription_is_found() {
-        super::assert_copied(super::GUIDE, "struct Change", include_str!("ordering.rs"));
+        inbox_guarantees::assert_in_guide(include_str!("ordering.rs"));
         let sandbox = super::with_table::<Postgres>().await;
         let found = super::panic_of(a_canceled_subscription_stays_canceled(sandbox.pool.clone())).await;
         let shown = super::GUIDE.split("```").find_map(|block| block.strip_prefix("text"));
