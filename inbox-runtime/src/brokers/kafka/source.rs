@@ -144,8 +144,8 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// While a partition has no leader, the source reads the others, also after a restart. Its backlog is then unknown.
 ///
 /// If a cluster's only broker was down for longer than `session.timeout.ms` (45 seconds by default), the group needs
-/// about that long again after the broker is back, before it receives records. With a `group.instance.id` or
-/// `group.protocol=consumer`, it needs about a second.
+/// about that long again after the broker is back, before it receives records. A `group.instance.id` or
+/// `group.protocol=consumer` avoids that wait.
 ///
 /// The source recovers when its cluster is replaced with an empty one. If you recreate only a topic, stop its consumers
 /// first, because librdkafka can keep its old position and skip the new records.
