@@ -174,7 +174,7 @@ pub(super) fn crash_loops(reports: &[Row], now: SystemTime) -> Vec<Alert> {
                 last.process,
                 span(last.uptime)
             ))
-            .remedy("check its log and its exit status");
+            .remedy("check its log and its exit status; this alert clears once a process has run for two minutes");
         Some(Alert::new(
             AlertKind::CrashLoop,
             owner,
