@@ -30,8 +30,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 type Request = Box<dyn FnOnce(&Group) + Send>;
 
-/// The client's thread, which ends when this is dropped. A blocking task would delay the runtime's shutdown.
+/// The client's thread, which ends when this is dropped. The runtime's shutdown would wait for a blocking task
+/// without a limit.
 pub(super) struct Observer {
+    /// Must be dropped first, because that tells the thread to end.
     requests: mpsc::Sender<Request>,
     _thread: ClientThread,
 }
