@@ -100,13 +100,13 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<Option<(i64, i64)>> {
         const HAS_KEY: &str =
             "queued.message_id = letter.message_id AND queued.consumer_name = letter.consumer_name";
-        // One of several recipients can reopen a dead letter while the others still have its replay.
-        let is_replayed = |it: &&DeadLetterEntry| {
-            let is_shared = it.replays > 0 && it.recipients.len() > 1;
-            (is_shared || !it.is_open()) && it.discarded_at.is_none()
-        };
-        let (keeps_id, reads_id): (Vec<_>, Vec<_>) = (entries.iter().filter(is_replayed))
+        let was_replayed =
+            |it: &&DeadLetterEntry| (it.replays > 0 || !it.is_open()) && it.discarded_at.is_none();
+        let (mut keeps_id, reads_id): (Vec<_>, Vec<_>) = (entries.iter().filter(was_replayed))
             .partition(|it| ClaimKey::of_dead_letter(it).is_some() && !it.failed_for_taken_id());
+        // An open dead letter blocks a replay that has kept its id. Any other replay still runs after a copy, or another
+        // recipient, has reopened its dead letter.
+        keeps_id.retain(|it| !it.is_open());
         // Once such a replay has its id, only its content links it to the dead letter. No index finds that.
         let has_content = format!(
             "({IS_REPLAY_OF_LETTER}) OR (queued.source = letter.source AND queued.headers = letter.headers \

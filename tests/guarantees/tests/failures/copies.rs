@@ -217,6 +217,37 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_copy_that_reopens_a_dead_letter_does_not_hide_its_replay_from_a_discard() {
+        let sandbox = Db::fresh(4).await;
+        let receive = async || {
+            let running = failing_once(&sandbox, charge::handler(), &[]).start().await;
+            sandbox.deliver(order("m-1").message_type("Unknown")).await;
+            running.stop().await;
+        };
+        receive().await;
+        let (admin, id) = (sandbox.admin().await, letter(&sandbox).await);
+        let letters = admin.dead_letters();
+        letters.replay(id).await.unwrap();
+        // The replay has a backlog ahead of it, so the copy comes first.
+        age(&sandbox, "inbox_messages", "next_attempt_at", -1).await;
+        receive().await;
+        assert_eq!(letter(&sandbox).await, id);
+
+        let replay = admin.messages().waiting(&Filter::new()).await.unwrap()[0].id;
+        for refused in [letters.discard(id).await, letters.forget(id).await] {
+            assert!(
+                matches!(refused, Err(AdminError::ReplayQueued { waiting, .. }) if waiting == i64::from(replay)),
+                "{refused:?}"
+            );
+        }
+        admin.messages().dead_letter(replay).await.unwrap();
+        assert_eq!(sandbox.count("inbox_dead_letters").await, 1);
+        letters.forget(id).await.unwrap();
+        assert_eq!(sandbox.count("inbox_dead_letters").await, 0);
+        assert_eq!(sandbox.count("inbox_messages").await, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn other_content_is_kept_for_a_replay_unless_the_message_was_erased_or_retries_vary() {
         for (handler, retries_vary) in [
             (charge::handler(), false),
