@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use inbox_runtime::admin::Status;
 use inbox_runtime::monitor::{Alert, AlertKind};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{alert_line, button_for};
 use super::request::{PageRequest, Params};
@@ -100,7 +100,7 @@ fn page_for(alert: &Alert, status: &Status) -> Params {
 }
 
 /// Lists the alerts that link to the current page, so that their advice stays in sight.
-pub(super) fn resolved_here(request: &PageRequest<'_>, status: &Status) -> Markup {
+pub(super) fn resolved_here(request: &PageRequest<'_>, status: &Status) -> Html {
     alerts(request, status, |alert| {
         page_for(alert, status).agrees_with(&request.params)
     })
@@ -110,12 +110,12 @@ pub(super) fn alerts(
     request: &PageRequest<'_>,
     status: &Status,
     includes: impl Fn(&Alert) -> bool,
-) -> Markup {
+) -> Html {
     list(request, status, includes, None)
 }
 
 /// Lists all alerts, without repeating the detail of the first.
-pub(super) fn below_headline(request: &PageRequest<'_>, status: &Status) -> Markup {
+pub(super) fn below_headline(request: &PageRequest<'_>, status: &Status) -> Html {
     list(request, status, |_| true, status.alerts.first())
 }
 
@@ -124,7 +124,7 @@ fn list(
     status: &Status,
     includes: impl Fn(&Alert) -> bool,
     headline: Option<&Alert>,
-) -> Markup {
+) -> Html {
     let mut counts = BTreeMap::new();
     let all = status.alerts.iter().filter(|alert| includes(alert));
     let (shown, hidden): (Vec<_>, Vec<_>) = all.partition(|alert| {
@@ -144,7 +144,7 @@ fn list(
     }
 }
 
-fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert, is_headline: bool) -> Markup {
+fn item(request: &PageRequest<'_>, status: &Status, alert: &Alert, is_headline: bool) -> Html {
     html! {
         li {
             a href=(page_for(alert, status).link()) {

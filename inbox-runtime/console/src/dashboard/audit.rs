@@ -2,7 +2,7 @@
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, Filter};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{table, with_code};
 use super::lists::{Form, ROWS, page_of, pages};
@@ -39,7 +39,7 @@ pub(super) async fn audit_log<Db: InboxDatabase>(
 pub(super) async fn results<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
-) -> Result<Markup, PageError> {
+) -> Result<Html, PageError> {
     let Some((time, by)) = request.params.time("done")?.zip(request.by) else {
         return Ok(html! {});
     };

@@ -2,14 +2,14 @@
 
 use inbox_runtime::Envelope;
 use inbox_runtime::monitor::Alert;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::request::{PageRequest, Params};
 use crate::format::{lines, payload, sentence, timestamp};
 use crate::table::{Cell, Table};
 use crate::tables::{consumer_name, headers};
 
-pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
+pub(super) fn cell(cell: &Cell, text: &str) -> Html {
     html! {
         @match cell {
             Cell::Empty => span.note { (text) },
@@ -22,7 +22,7 @@ pub(super) fn cell(cell: &Cell, text: &str) -> Markup {
 
 /// Renders the parts of a text that are in backticks as code. Do not use it for a handler's error, which must stay as
 /// it was written.
-pub(super) fn with_code(text: &str) -> Markup {
+pub(super) fn with_code(text: &str) -> Html {
     // A backtick without a partner belongs to a quoted value.
     if text.matches('`').count() % 2 == 1 {
         return html! { (text) };
@@ -35,7 +35,7 @@ pub(super) fn with_code(text: &str) -> Markup {
 }
 
 /// Renders one of the lines of an alert. Its cause may quote a handler's error.
-pub(super) fn alert_line(alert: &Alert, text: &str) -> Markup {
+pub(super) fn alert_line(alert: &Alert, text: &str) -> Html {
     match alert.detail.cause.as_deref().map(sentence) {
         Some(cause) if cause == text => html! { (text) },
         _ => with_code(text),
@@ -43,7 +43,7 @@ pub(super) fn alert_line(alert: &Alert, text: &str) -> Markup {
 }
 
 /// Renders the last error, the payload and the headers of an unfinished message.
-pub(super) fn message_content(failure: Option<&str>, envelope: &Envelope) -> Markup {
+pub(super) fn message_content(failure: Option<&str>, envelope: &Envelope) -> Html {
     html! {
         @if let Some(failure) = failure {
             h2 { "Last failure" }
@@ -56,7 +56,7 @@ pub(super) fn message_content(failure: Option<&str>, envelope: &Envelope) -> Mar
 }
 
 /// Renders a table. `last` renders each row's final cell.
-pub(super) fn table(table: &Table, last: impl Fn(usize) -> Markup) -> Markup {
+pub(super) fn table(table: &Table, last: impl Fn(usize) -> Html) -> Html {
     table_in_form(table, None, None, last)
 }
 
@@ -70,8 +70,8 @@ pub(super) fn selectable(
     actions: &[(&str, &str)],
     table: &Table,
     link: Option<(&str, &str)>,
-    last: impl Fn(usize) -> Markup,
-) -> Markup {
+    last: impl Fn(usize) -> Html,
+) -> Html {
     // An action on a row's page leads back to this list, with its filter.
     let link = link.map(
         |(column, view)| match request.params.get("view") == Some(view) {
@@ -103,8 +103,8 @@ fn table_in_form(
     table: &Table,
     form: Option<&str>,
     link: Option<(&str, &str)>,
-    last: impl Fn(usize) -> Markup,
-) -> Markup {
+    last: impl Fn(usize) -> Html,
+) -> Html {
     let mut columns = Vec::from_iter(table.columns.iter().enumerate());
     columns.retain(|(number, _)| table.is_used(*number));
     let is_long = |column: &str| {
@@ -115,7 +115,9 @@ fn table_in_form(
     };
     let has_code = |column: &str| matches!(column, "queue" | "detail" | "result");
     let lasts = Vec::from_iter((0..table.rows.len()).map(last));
-    let has_last = lasts.iter().any(|last| !last.0.is_empty());
+    let has_last = lasts
+        .iter()
+        .any(|last| !last.clone().into_string().is_empty());
     html! {
         @if table.rows.is_empty() {
             p.empty { (table.when_empty) }
@@ -159,7 +161,7 @@ fn table_in_form(
 }
 
 /// Renders a table of one row as a list, without its id and its empty cells.
-pub(super) fn record(table: &Table) -> Markup {
+pub(super) fn record(table: &Table) -> Html {
     let cells = table.columns.iter().zip(table.rows.iter().flatten());
     html! {
         dl {
@@ -171,7 +173,7 @@ pub(super) fn record(table: &Table) -> Markup {
 }
 
 /// Renders a table with its title, and without links or buttons.
-pub(super) fn section(table: &Table) -> Markup {
+pub(super) fn section(table: &Table) -> Html {
     html! {
         h2 { (table.title) }
         (self::table(table, |_| html! {}))
@@ -179,7 +181,7 @@ pub(super) fn section(table: &Table) -> Markup {
 }
 
 /// Like [`section`], but a table without rows takes no space.
-pub(super) fn section_if_any(table: &Table) -> Markup {
+pub(super) fn section_if_any(table: &Table) -> Html {
     html! { @if !table.rows.is_empty() { (section(table)) } }
 }
 
@@ -189,7 +191,7 @@ pub(super) fn button(
     label: &str,
     action: &str,
     id: Option<i64>,
-) -> Markup {
+) -> Html {
     button_for(
         request,
         label,
@@ -204,7 +206,7 @@ pub(super) fn button_for(
     label: &str,
     action: &str,
     target: Option<&str>,
-) -> Markup {
+) -> Html {
     html! {
         @if let Some(token) = request.token {
             form method="post" {

@@ -2,7 +2,7 @@
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, ConsumerStatus, Filter, Period, Status};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::alerts::alerts;
 use super::components::{button_for, cell, record, section_if_any, table};
@@ -20,7 +20,7 @@ const MAX_COUNT: u32 = 100;
 pub(super) async fn consumers<Db: InboxDatabase>(
     admin: &Admin<Db>,
     status: Option<&Status>,
-) -> Result<(String, Markup), PageError> {
+) -> Result<(String, Html), PageError> {
     let records = admin.consumers().await?;
     let list = match status.cloned() {
         Some(mut status) => {
@@ -43,7 +43,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
     status: Option<&Status>,
-) -> Result<(String, Markup), PageError> {
+) -> Result<(String, Html), PageError> {
     let name = request.params.get("name").unwrap_or_default();
     let found = record_of(admin, name).await?;
     let actions = |may_close_breaker: bool| {
@@ -91,11 +91,11 @@ pub(super) async fn consumer<Db: InboxDatabase>(
     Ok((line(name), content))
 }
 
-fn whole(value: &Cell) -> Markup {
+fn whole(value: &Cell) -> Html {
     cell(value, &value.to_text())
 }
 
-fn figures(consumer: &ConsumerStatus) -> Markup {
+fn figures(consumer: &ConsumerStatus) -> Html {
     let figures = [
         ("oldest message", tables::oldest(consumer)),
         (
@@ -127,7 +127,7 @@ async fn links<Db: InboxDatabase>(
     admin: &Admin<Db>,
     status: &Status,
     name: &str,
-) -> Result<Markup, PageError> {
+) -> Result<Html, PageError> {
     let filter = Filter::new().consumer(name).limit(MAX_COUNT);
     let dead_letters = admin.dead_letters().count(&filter).await?;
     let blocked = match status.unfinished.blocked_keys {
@@ -154,7 +154,7 @@ async fn history<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
     name: &str,
-) -> Result<Markup, PageError> {
+) -> Result<Html, PageError> {
     let (current, period) = match request.params.get("period") {
         Some("day") => ("day", Period::Day),
         _ => ("hour", Period::Hour),

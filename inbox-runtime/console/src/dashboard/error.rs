@@ -1,6 +1,6 @@
 //! The page for a request that failed.
 
-use axum::response::{Html, IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Response};
 use maud::html;
 
 use super::components::with_code;
@@ -32,9 +32,5 @@ pub(super) fn error_page(request: &PageRequest<'_>, is_action: bool, error: Page
             None => p.note { "This page keeps trying." },
         }
     };
-    (
-        status,
-        Html(frame(request, "Request failed", refresh, &content).0),
-    )
-        .into_response()
+    (status, frame(request, "Request failed", refresh, &content)).into_response()
 }

@@ -2,7 +2,7 @@
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, AdminError, Filter, MessageRecord, RecordKind};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{button, section, table};
 use super::request::{PageError, PageRequest};
@@ -14,7 +14,7 @@ const ROWS: u32 = 50;
 pub(super) async fn find<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
-) -> Result<(String, Markup), PageError> {
+) -> Result<(String, Html), PageError> {
     let (title, params) = ("Find a message", &request.params);
     let records = match params.filter()? {
         filter if filter == Filter::new() => None,
@@ -46,14 +46,14 @@ pub(super) async fn find<Db: InboxDatabase>(
 }
 
 /// Lists the messages that prevent an erasure.
-pub(super) fn unfinished(error: &AdminError, records: &[MessageRecord]) -> Markup {
+pub(super) fn unfinished(error: &AdminError, records: &[MessageRecord]) -> Html {
     html! {
         div.banner.bad role="alert" { h1 { "Nothing was erased" } p { (error) } }
         (table(&found::records("Unfinished", records), |row| link(&records[row])))
     }
 }
 
-fn link(record: &MessageRecord) -> Markup {
+fn link(record: &MessageRecord) -> Html {
     let view = match (record.kind, record.id) {
         (RecordKind::DeadLettered | RecordKind::Replayed, Some(id)) => {
             format!("dead-letters&id={id}")

@@ -1,7 +1,7 @@
 //! The parts that every page has: its title, the name of the installation and the navigation.
 
 use inbox_runtime::admin::{OutboxSize, Status};
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::request::PageRequest;
 use crate::format::line;
@@ -47,8 +47,8 @@ pub(super) fn frame(
     request: &PageRequest<'_>,
     title: &str,
     refresh: Refresh,
-    content: &Markup,
-) -> Markup {
+    content: &Html,
+) -> Html {
     let current = match request.params.get("view") {
         Some("consumer") => "consumers",
         view => view.unwrap_or("overview"),

@@ -1,7 +1,7 @@
 //! The filters and the paging that all lists share.
 
 use inbox_runtime::admin::{DeadLetterReason, Filter, WaitingState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::request::{PageError, PageRequest, Params};
 use crate::queries::{OUTBOX_STATES, paged};
@@ -17,7 +17,7 @@ pub(super) struct Form {
 }
 
 impl Form {
-    pub(super) fn filter(&self, params: &Params, has_tenants: bool) -> Markup {
+    pub(super) fn filter(&self, params: &Params, has_tenants: bool) -> Html {
         html! {
             form.filter {
                 input type="hidden" name="view" value=[params.get("view")];
@@ -27,7 +27,7 @@ impl Form {
         }
     }
 
-    pub(super) fn inputs(&self, params: &Params, has_tenants: bool) -> Markup {
+    pub(super) fn inputs(&self, params: &Params, has_tenants: bool) -> Html {
         html! {
             @for &name in self.fields {
                 @let value = params.get(name);
@@ -56,7 +56,7 @@ fn select(
     name: &str,
     value: Option<&str>,
     choices: impl IntoIterator<Item = &'static str>,
-) -> Markup {
+) -> Html {
     html! {
         label {
             (name)
@@ -78,7 +78,7 @@ pub(super) fn page_of(
 }
 
 /// Links to the first page and to the `next` one.
-pub(super) fn pages(request: &PageRequest<'_>, position: &str, next: Option<i64>) -> Markup {
+pub(super) fn pages(request: &PageRequest<'_>, position: &str, next: Option<i64>) -> Html {
     let here = request.params.without("done");
     html! {
         p.pages {

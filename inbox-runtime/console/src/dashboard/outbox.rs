@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::Admin;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::components::{button, message_content, record, selectable};
 use super::lists::{Form, page_of, pages};
@@ -105,7 +105,7 @@ pub(super) async fn outbox_message<Db: InboxDatabase>(
     Ok((title, content))
 }
 
-fn send_button(request: &PageRequest<'_>, Unsent { state, entry }: &Unsent) -> Markup {
+fn send_button(request: &PageRequest<'_>, Unsent { state, entry }: &Unsent) -> Html {
     let id = Some(entry.id.into());
     html! {
         @if *state == "dead" { (button(request, "Retry", "outbox-retry", id)) }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, ProcessState, Status};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::alerts::below_headline;
 use super::components::{alert_line, section, section_if_any, table, with_code};
@@ -23,7 +23,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
     status: &Status,
-) -> Result<(String, Markup), PageError> {
+) -> Result<(String, Html), PageError> {
     let mut changes = latest_changes(admin, 5).await?;
     changes.retain(|entry| entry.started_at.elapsed().unwrap_or_default() < RECENT);
     let (consumers, charts) = (tables::consumers(status), tables::by_urgency(status));
@@ -54,7 +54,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
     Ok(("Overview".to_owned(), content))
 }
 
-fn tiles(status: &Status) -> Markup {
+fn tiles(status: &Status) -> Html {
     let (rows, outbox) = (&status.unfinished, status.unfinished.outbox);
     let processes = |state| {
         status
@@ -115,7 +115,7 @@ fn tiles(status: &Status) -> Markup {
     }
 }
 
-pub(super) fn system(request: &PageRequest<'_>, mut status: Status) -> (String, Markup) {
+pub(super) fn system(request: &PageRequest<'_>, mut status: Status) -> (String, Html) {
     let (consumer, source) = (request.params.get("consumer"), request.params.get("source"));
     status.processes.retain(|process| {
         consumer.is_none_or(|name| process.consumers.iter().any(|it| it == name))

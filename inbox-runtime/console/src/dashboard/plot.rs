@@ -6,7 +6,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use inbox_runtime::admin::{History, HistoryPoint};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::format::number;
 
@@ -85,7 +85,7 @@ struct Step<'h> {
 }
 
 /// Renders the charts. They end at `now`, so a consumer that stopped reporting leaves a gap.
-pub(super) fn charts(history: &History, now: SystemTime) -> Markup {
+pub(super) fn charts(history: &History, now: SystemTime) -> Html {
     let Some(oldest) = history.points.first() else {
         return html! { p.empty { "No process has reported this consumer in this period." } };
     };
@@ -109,7 +109,7 @@ pub(super) fn charts(history: &History, now: SystemTime) -> Markup {
 
 impl Chart {
     /// `length` is the length of a step in seconds.
-    fn render(&self, steps: &[Step<'_>], length: u64) -> Markup {
+    fn render(&self, steps: &[Step<'_>], length: u64) -> Html {
         let values = |(_, _, value): &Series| {
             Vec::from_iter(steps.iter().map(|it| it.point.and_then(value)))
         };
@@ -151,7 +151,7 @@ impl Chart {
     }
 
     /// Renders the strip of the chart that shows a step's values while the user points at it.
-    fn readout(&self, step: &Step<'_>, length: u64) -> Markup {
+    fn readout(&self, step: &Step<'_>, length: u64) -> Html {
         let starts = step.point.map_or(0, |it| it.starts);
         html! {
             div.started[starts > 0] data-step=(step.time) {
@@ -172,7 +172,7 @@ impl Chart {
 }
 
 /// Draws each run of known values as a line over a shaded area. A run ends in a dot, so a single value is visible.
-fn lines(values: &[Option<f64>], top: f64) -> Markup {
+fn lines(values: &[Option<f64>], top: f64) -> Html {
     let position = |(x, value): (usize, &Option<f64>)| {
         value.map(|it| (x, format!("{x},{:.1}", 100.0 * (1.0 - it / top))))
     };

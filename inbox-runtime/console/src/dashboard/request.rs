@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::http::StatusCode;
 use inbox_runtime::admin::{AdminError, DeadLetterState, Filter, Status, UnknownReason};
-use maud::Markup;
+use maud::Html;
 
 use super::started::Started;
 use crate::moment::Moment;
@@ -145,7 +145,7 @@ pub(super) struct PageRequest<'a> {
 }
 
 /// The title and the content of a page.
-pub(super) type View = Result<(String, Markup), PageError>;
+pub(super) type View = Result<(String, Html), PageError>;
 
 /// The status and message of an error page.
 #[derive(Clone)]

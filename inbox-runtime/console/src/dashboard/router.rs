@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::middleware::{Next, from_fn};
-use axum::response::{Html, IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::Admin;
@@ -221,7 +221,7 @@ impl<Db: InboxDatabase> Dashboard<Db> {
             None => self.submit(&request, body, &page_request, &token).await,
             Some(status) => show(&self.admin, &page_request, status.as_deref())
                 .await
-                .map(|page| Html(page.0).into_response()),
+                .map(|page| page.into_response()),
         };
         let is_action = request.method == Method::POST;
         token.protect(response.unwrap_or_else(|error| error_page(&page_request, is_action, error)))

@@ -1,7 +1,7 @@
 //! A bar chart of a consumer's last hour, with one bar per minute.
 
 use inbox_runtime::admin::MessageCounts;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::format::number;
 use crate::tables::errors;
@@ -17,7 +17,7 @@ fn parts(minute: &MessageCounts) -> [u64; 3] {
     [minute.processed, minute.duplicates, errors(minute)]
 }
 
-pub(super) fn sparkline(minutes: &[MessageCounts]) -> Markup {
+pub(super) fn sparkline(minutes: &[MessageCounts]) -> Html {
     let totals = minutes
         .iter()
         .map(|minute| parts(minute).into_iter().fold(0, u64::saturating_add));
@@ -44,7 +44,7 @@ pub(super) fn sparkline(minutes: &[MessageCounts]) -> Markup {
     }
 }
 
-pub(super) fn legend() -> Markup {
+pub(super) fn legend() -> Html {
     html! {
         p.legend.note {
             "Messages per minute, newest on the right:"

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse as _, Redirect, Response};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{Admin, AdminError};
-use maud::html;
+use maud::{Html, html};
 
 use super::components::with_code;
 use super::find::unfinished;
@@ -84,9 +84,7 @@ pub(super) async fn change<Db: InboxDatabase>(
                 }
             }
         };
-        return Ok(
-            Html(frame(request, "Are you sure?", Refresh::Never, &question).0).into_response(),
-        );
+        return Ok(frame(request, "Are you sure?", Refresh::Never, &question).into_response());
     }
     // Only a dead letter keeps its page after an action.
     if !matches!(
@@ -130,7 +128,7 @@ fn failure(
     let page = match &error {
         AdminError::Unfinished { records } => {
             let content = unfinished(&error, records);
-            Html(frame(request, "Nothing was erased", Refresh::Never, &content).0)
+            frame(request, "Nothing was erased", Refresh::Never, &content)
         }
         AdminError::PartlyErased { erased, left } => result(
             request,
@@ -144,12 +142,7 @@ fn failure(
 }
 
 /// Renders the result of an action that did less than the operator asked for.
-fn result(
-    request: &PageRequest<'_>,
-    title: &str,
-    paragraphs: &[String],
-    back: &Params,
-) -> Html<String> {
+fn result(request: &PageRequest<'_>, title: &str, paragraphs: &[String], back: &Params) -> Html {
     let content = html! {
         div.banner role="alert" {
             h1 { (title) }
@@ -157,7 +150,7 @@ fn result(
         }
         p { a href=(back.link()) { "Go back" } }
     };
-    Html(frame(request, title, Refresh::Never, &content).0)
+    frame(request, title, Refresh::Never, &content)
 }
 
 fn action(form: &Params) -> Result<Action, PageError> {

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use inbox_runtime::admin::{Admin, ReplayCase, Status, WaitingEntry, WaitingState};
 use inbox_runtime::{Envelope, InboxDatabase};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::alerts::resolved_here;
 use super::audit::{audit_log, results};
@@ -58,7 +58,7 @@ pub(super) async fn show<Db: InboxDatabase>(
     admin: &Admin<Db>,
     request: &PageRequest<'_>,
     status: Result<&Status, &PageError>,
-) -> Result<Markup, PageError> {
+) -> Result<Html, PageError> {
     let required = || status.map_err(PageError::clone);
     let (title, content) = match (request.params.get("view"), request.params.number("id")?) {
         (None | Some("overview"), _) => overview(admin, request, required()?).await?,
@@ -205,7 +205,7 @@ async fn dead_letter<Db: InboxDatabase>(
     Ok((title, content))
 }
 
-fn replay_case(case: &ReplayCase) -> Markup {
+fn replay_case(case: &ReplayCase) -> Html {
     html! {
         div.banner.case {
             p.situation { (with_code(&case.situation)) }
@@ -276,7 +276,7 @@ async fn waiting_message<Db: InboxDatabase>(
     Ok((title, content))
 }
 
-fn run_button(request: &PageRequest<'_>, entry: &WaitingEntry) -> Markup {
+fn run_button(request: &PageRequest<'_>, entry: &WaitingEntry) -> Html {
     match entry.state {
         WaitingState::Delayed => button(request, "Retry now", "retry-now", Some(entry.id.into())),
         WaitingState::Scheduled => button(request, "Run now…", "retry-now", Some(entry.id.into())),
