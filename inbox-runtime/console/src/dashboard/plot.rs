@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn an_unknown_value_interrupts_the_line_and_zero_does_not() {
-        let drawn = lines(&[Some(4.0), Some(0.0), None, Some(2.0)], 4.0).0;
+        let drawn = lines(&[Some(4.0), Some(0.0), None, Some(2.0)], 4.0).into_string();
         assert!(drawn.contains(r#"points="0,0.0 1,100.0""#), "{drawn}");
         assert!(drawn.contains(r#"points="3,50.0""#), "{drawn}");
     }
