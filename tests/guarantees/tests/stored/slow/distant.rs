@@ -57,9 +57,15 @@ async fn dead_lettering_a_backlog_takes_few_round_trips_for_each_row() {
     let messages = admin.as_operator("ada").messages();
     let before = trips.seen().len();
     let billing = Filter::new().consumer("billing");
-    assert_eq!(messages.dead_letter_all(&billing, drop).await.unwrap(), 100);
+    // A batch ends by time, so their number depends on the machine.
+    let mut batches = 0;
+    let canceling = messages.dead_letter_all(&billing, |_| batches += 1);
+    assert_eq!(canceling.await.unwrap(), 100);
     let taken = trips.seen().len() - before;
-    assert!(taken < 15 * ids.len(), "{taken}");
+    assert!(
+        batches < ids.len() && taken < 11 * ids.len() + 25 * batches,
+        "{taken} round trips in {batches} batches"
+    );
     assert_eq!(fleet.sandbox.dead_letters().await, ["canceled"; 100]);
     fleet.until_rows(100, "status = 'dead'").await;
 }
