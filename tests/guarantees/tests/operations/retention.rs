@@ -143,7 +143,7 @@ impl Aging for MySql {
 
 /// Counts the sessions that are deleting claims or waiting to. The process list shows the trigger's statement.
 const PURGING_ON_MYSQL: &str = "SELECT COUNT(*) FROM information_schema.PROCESSLIST \
-    WHERE DB = DATABASE() AND (INFO LIKE 'DO SLEEP%' OR INFO LIKE 'DELETE %')";
+    WHERE DB = DATABASE() AND (INFO LIKE 'DO SLEEP%' OR INFO LIKE 'DELETE %inbox_processed_messages%')";
 
 impl Aging for Sqlite {
     const MANY: usize = 5_000;
