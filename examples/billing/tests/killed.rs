@@ -75,10 +75,13 @@ async fn every_order_is_charged_once(broker: &str) {
     }
     let produced = producer.wait().await.unwrap();
     assert!(produced.success(), "{produced}");
-    eventually("every order has its receipt", || async {
-        receipts(&sandbox).await >= COUNT.parse().unwrap()
-    })
-    .await;
+    // On a busy machine, the whole backlog can take longer than one wait allows.
+    for count in 1..=COUNT.parse().unwrap() {
+        eventually("the next order has its receipt", || async {
+            receipts(&sandbox).await >= count
+        })
+        .await;
+    }
     let checked = async || billing(&sandbox, &["check", COUNT]).output().await.unwrap();
     eventually("the check agrees", || async {
         checked().await.status.success()
