@@ -37,21 +37,22 @@ use crate::ledger::{self, Ledger as _, postgres};
 use crate::network::DelayProxy;
 use crate::options::{Options, variable};
 use crate::preloaded::Acks;
-use crate::results::{Comparison, Side, median};
+use crate::results::{Comparison, Side, with_spread};
 use crate::stopwatch::{Stopwatch, Taken};
 use crate::workload::{OrderPlaced, WORKERS, Work};
 use crate::{Result, progress};
 
 const ABOUT: &str = "\
 The default handler consumes a durable backlog into PostgreSQL on loopback, timed from the first ack to the last. The
-ratios compare it with the hand-written loop on the broker's own client. \"5 ms\" and \"20 ms\" add that much to each
-round trip to the broker, and have at most three rounds.
+ratios compare it with the hand-written loop on the broker's own client. In the columns \"≥ 5 ms\" and \"≥ 20 ms\", a
+proxy delays each round trip to the broker by that much. Its overhead and the broker's own time add to that, and a row
+fails if its measured round trip is shorter. These columns have at most three rounds.
 
 Both sides have 4 workers and a prefetch of 128, and no hand-written worker waits for the confirmation of an ack. On
 Redis and SQS, that side reads ahead, and acks each batch with one request. On Kafka, each of its workers reads one
 partition, with only librdkafka's limit on reading ahead, and offsets are committed in the background.";
 
-/// The time that is added to each round trip to the broker, for each column.
+/// The minimum time that is added to each round trip to the broker, for each column.
 const DISTANCES: [(Path, Duration); 3] = [
     (Path::Direct, Duration::ZERO),
     (Path::Delayed, Duration::from_millis(5)),
@@ -105,8 +106,9 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         name: "brokers",
         title: "From a broker",
         about: ABOUT,
-        columns: "source | speed, loopback | speed, 5 ms | speed, 20 ms | database CPU, loopback"
-            .to_owned(),
+        columns:
+            "source | speed, loopback | speed, ≥ 5 ms | speed, ≥ 20 ms | database CPU, loopback"
+                .to_owned(),
         rows: vec![
             Row::new(
                 "rabbitmq",
@@ -141,14 +143,14 @@ async fn compare<B: Broker>(database: &Database, options: &Options) -> Result<St
             continue;
         }
         let comparison = compare_at::<B>(database, options, distance).await;
-        let comparison = comparison.map_err(|error| format!("{distance:?} away: {error}"))?;
+        let comparison = comparison.map_err(|error| format!("delayed by {distance:?}: {error}"))?;
         *speed = comparison.speed();
         if path == Path::Direct {
             server_cpu = comparison.server_cpu();
         }
     }
-    let speeds = speeds.map(median).join(" | ");
-    Ok(format!("{speeds} | {}", median(server_cpu)))
+    let speeds = speeds.map(with_spread).join(" | ");
+    Ok(format!("{speeds} | {}", with_spread(server_cpu)))
 }
 
 async fn compare_at<B: Broker>(
@@ -166,7 +168,7 @@ async fn compare_at<B: Broker>(
     let mut broker = B::connect(address).await?;
     let turn = async |side, messages| run(&mut broker, database, side, messages).await;
     let comparison = Comparison::of(rounds, options.long_seconds(), turn).await?;
-    comparison.print_details(&format!("{} ms", distance.as_millis()));
+    comparison.print_details(&format!("≥ {} ms", distance.as_millis()));
 
     let round_trip = broker.round_trip().await?;
     progress::tell(format_args!("    a round trip takes {round_trip:.1?}"));

@@ -44,10 +44,11 @@ pub(crate) enum Path {
 impl Path {
     pub(crate) const ALL: [Self; 2] = [Self::Direct, Self::Delayed];
 
+    /// Returns a label without a time, because only [`Database::round_trip`] knows how long the path takes.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Direct => "loopback",
-            Self::Delayed => "0.5 ms",
+            Self::Delayed => "delayed",
         }
     }
 }

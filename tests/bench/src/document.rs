@@ -143,4 +143,26 @@ mod tests {
         let error = document.result().unwrap_err().to_string();
         assert!(error.contains("a: no server"), "{error}");
     }
+
+    #[tokio::test]
+    async fn rows_with_and_without_a_spread_are_kept_next_to_a_new_one() {
+        let row = |name| Row::new(name, "X", async { Ok("2.00 (1.90–2.10)".to_owned()) });
+        let part = Part {
+            name: "all",
+            title: "Title",
+            about: "About.",
+            columns: "handler | speed".to_owned(),
+            rows: vec![row("a"), row("b"), row("c")],
+        };
+        let options = Options::from_arguments(["--only", "c"].map(str::to_owned).into_iter());
+        let kept = "| row | handler | speed |\n|---|---|---|\n\
+                    | `a` | X | 1.07 |\n| `b` | X | 1.07 (1.02–1.11) |\n";
+        let previous = format!("## Title\n\n{kept}| `c` | X | 1.07 |\n");
+        let mut document = Document::default();
+        document.measure(part, &options.unwrap(), &previous).await;
+
+        let page = document.page("");
+        let table = format!("{kept}| `c` | X | 2.00 (1.90–2.10) |\n");
+        assert!(page.contains(&table), "{page}");
+    }
 }

@@ -21,15 +21,21 @@ use crate::workload::CONSUMER;
 
 const ABOUT: &str = "\
 Each figure is a ratio to a hand-written sqlx loop on the same database: messages per second (higher is better), and the
-server's CPU time per message (lower is better). \"0.5 ms\" adds that much to each round trip. Both sides have 4 workers,
-or one on SQLite. Unless a row says otherwise, each message has its own transaction.
+server's CPU time per message (lower is better). Both sides have 4 workers, or one on SQLite. Unless a row says
+otherwise, each message has its own transaction. In the \"delayed\" columns, a proxy adds latency, as if the database
+were on another machine. [Method](#method) has the measured round trips.
+
+The two sides take turns, and a round is one turn of each. A ratio is the median of its rounds. Parentheses after it
+give its spread: the lowest and the highest ratio of a single round.
 
 The loop takes a connection from sqlx's pool for each message, as most code does. That costs two round trips, because
 the pool pings the connection on the way out and on the way back. Only in the `kept-connection` rows does each of the
 loop's workers keep its connection, as the inbox's workers do.
 
-In `ordered-failing`, the first message of each failing key is parked before the first turn, and fails at every retry.
-A turn includes parking the later messages of those keys, but only the other keys' messages count toward its figures.
+Compare `ordered-failing` with `ordered` to see how much a few failing keys slow down the others. Before timing starts,
+the first message of each failing key is parked: it waits in the database for its retries, which all fail. The inbox
+must then park every later message of those keys too. The row includes the time for that work, but counts only the
+messages that succeed.
 
 In the `duplicates` rows, both sides get messages that they have just processed. The loop only tries its claim. The inbox
 also reads the existing claim, to compare its type and payload hash.";

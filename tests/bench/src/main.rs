@@ -67,7 +67,7 @@ async fn bench() -> Result<()> {
         payloads::part(&database, &options),
         incidents::part(&database, &options),
         quiet::part(&database, &options),
-        memory::calls(&database),
+        memory::calls(&database, &options),
         rate_limit::part(&database),
         memory::backlog(&database),
         brokers::part(&database, &options),
@@ -112,7 +112,7 @@ async fn conditions(database: &Database, options: &Options) -> Result<String> {
     Ok(format!(
         "- PostgreSQL {}, and {} cores that clients and servers share.\n\
          - {} rounds, with turns of about {} s ({:.1} s for the outbox, brokers, job queues and other drivers).\n\
-         - `SELECT 1` takes {:.2} ms on loopback, and {:.2} ms with the added latency.\n",
+         - `SELECT 1` takes {:.2} ms on loopback, and {:.2} ms when delayed.\n",
         database.version(),
         std::thread::available_parallelism()?,
         options.rounds,

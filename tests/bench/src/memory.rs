@@ -18,9 +18,9 @@ use crate::database::{DATABASE, Database, address};
 use crate::document::{Part, Row};
 use crate::framework::{self, POOL, SOURCE, until};
 use crate::ledger::postgres::charge;
-use crate::options::variable;
+use crate::options::{Options, variable};
 use crate::preloaded::Preloaded;
-use crate::results::in_time;
+use crate::results::{Spread, in_time};
 use crate::stopwatch::bytes_in;
 use crate::workload::{ACCOUNTS, CONSUMER, OrderPlaced, Work};
 use crate::{Result, ledger, progress};
@@ -30,7 +30,9 @@ pub(crate) const JOB: &str = "INBOX_BENCH_MEMORY_JOB";
 
 const ABOUT_CALLS: &str = "\
 The handler waits 200 ms in a step before its transaction. The inbox has a pool of ten connections to PostgreSQL on
-loopback. Memory is the peak resident size of the whole process, including up to 10,000 messages in its source.";
+loopback. Memory is the peak resident size of the whole process, including up to 10,000 messages in its source.
+
+Each figure is the median of at most three rounds. The ratio compares each round with the median speed of `calls-9`.";
 
 const ABOUT_BACKLOG: &str = "\
 An inbox with the default settings reads a backlog for 15 seconds, with a handler that takes 200 ms. Memory is the peak
@@ -42,6 +44,9 @@ const TIME_LIMIT: Duration = Duration::from_secs(45);
 
 /// The calls that a pool of ten would allow if each held a connection.
 const FEW_CALLS: usize = 9;
+
+/// Limits the rounds with slow calls, each of which takes several seconds.
+const MAX_CALL_ROUNDS: usize = 3;
 
 const PARTITIONS: usize = 48;
 const RECORDS_PER_PARTITION: usize = 500;
@@ -64,25 +69,44 @@ struct Report {
     megabytes: f64,
 }
 
-pub(crate) fn calls(database: &Database) -> Part<'_> {
-    let baseline = Rc::new(OnceCell::new());
+/// The figures of a row with slow calls, over its rounds.
+struct Calls {
+    per_second: Spread,
+    peak_in_flight: Spread,
+    megabytes: Spread,
+}
+
+impl Calls {
+    async fn measure(database: &Database, options: &Options, in_flight: usize) -> Result<Self> {
+        let mut reports: Vec<Report> = Vec::new();
+        for _ in 0..options.rounds.min(MAX_CALL_ROUNDS) {
+            reports.push(in_child(database, Job::Calls { in_flight }).await?);
+        }
+        let spread = |value: fn(&Report) -> f64| Spread::of(reports.iter().map(value));
+        Ok(Self {
+            per_second: spread(|report| report.per_second),
+            peak_in_flight: spread(|report| report.peak_in_flight as f64),
+            megabytes: spread(|report| report.megabytes),
+        })
+    }
+}
+
+pub(crate) fn calls<'a>(database: &'a Database, options: &'a Options) -> Part<'a> {
+    let baseline = Rc::new(OnceCell::<f64>::new());
     let row = |name, description, in_flight| {
         let baseline = Rc::clone(&baseline);
         Row::new(name, description, async move {
-            let run = |in_flight| in_child(database, Job::Calls { in_flight });
-            let Report {
-                per_second,
-                peak_in_flight,
-                megabytes,
-            } = run(in_flight).await?;
+            let run = |in_flight| Calls::measure(database, options, in_flight);
+            let calls = run(in_flight).await?;
             let few = match baseline.get() {
                 Some(&few) => few,
-                None if in_flight == FEW_CALLS => per_second,
-                None => run(FEW_CALLS).await?.per_second,
+                None if in_flight == FEW_CALLS => calls.per_second.median,
+                None => run(FEW_CALLS).await?.per_second.median,
             };
-            let ratio = per_second / *baseline.get_or_init(|| few);
+            let ratio = calls.per_second.relative_to(*baseline.get_or_init(|| few));
             Ok(format!(
-                "{peak_in_flight} | {per_second:.0} | {ratio:.1} | {megabytes:.0} MB"
+                "{:.0} | {:.0} | {ratio} | {:.0} MB",
+                calls.peak_in_flight.median, calls.per_second.median, calls.megabytes.median
             ))
         })
     };

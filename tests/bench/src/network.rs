@@ -9,6 +9,8 @@ use tokio::process::{Child, ChildStdin, Command};
 use crate::Result;
 
 /// A typical round trip within one availability zone.
+///
+/// This is a setting, and not a result: the proxy's own overhead makes the real round trip longer.
 const SAME_ZONE: Duration = Duration::from_micros(500);
 
 /// A running proxy. It exits when this value is dropped or this process exits.

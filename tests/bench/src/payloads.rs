@@ -10,7 +10,7 @@ use crate::handlers::variant::Variant;
 use crate::ledger::Ledger as _;
 use crate::ledger::postgres::{charge, stored};
 use crate::options::Options;
-use crate::results::median;
+use crate::results::with_spread;
 
 const ABOUT: &str = "\
 These are ratios as in the first table, on PostgreSQL on loopback, with payloads of 100 kB. Most of a payload is one
@@ -69,6 +69,6 @@ async fn compare(
         return Err(format!("the payloads' compression is {found:?}, not {compression:?}").into());
     }
     Ok([comparison.speed(), comparison.server_cpu()]
-        .map(median)
+        .map(with_spread)
         .join(" | "))
 }

@@ -34,7 +34,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         name: "quiet",
         title: "Latency in a quiet service",
         about: ABOUT,
-        columns: "handler | loopback | 0.5 ms | 0.5 ms, after silence".to_owned(),
+        columns: "handler | loopback | delayed | delayed, after silence".to_owned(),
         rows: vec![
             row(
                 "quiet-by-hand",
@@ -86,7 +86,7 @@ async fn measure(
 
             let millis = latencies(sides, side, 4 * options.rounds, PAUSE).await?;
             let name = path.name();
-            progress::tell(format_args!("  {name}: {millis} ms (min / median / max)"));
+            progress::tell(format_args!("  {name}: {millis} ms"));
             after_pause[path as usize] = Some(millis);
             if path == Path::Delayed {
                 let messages = (options.rounds / 3).max(1);

@@ -23,7 +23,8 @@ restart, and the fourth is undisturbed. Finally, the service answers with a `Ret
 
 The quota and the refusals cover the four phases. The transactions are those of the fourth, including rollbacks, polls
 and reports. The last column counts the calls that arrived between the first `Retry-After` and the end of that wait.
-At 1,000 calls a second, the steps themselves can use up a small machine: compare the row `calls-1000`.";
+At 1,000 calls a second, the steps themselves can use up a small machine: compare the row `calls-1000`. Each row is a
+single run, so it has no spread.";
 
 const PHASE: Duration = Duration::from_secs(8);
 

@@ -10,7 +10,7 @@ use crate::{Result, progress};
 
 /// The headings of the cells that [`on_each_path`] returns.
 pub(crate) const RATIOS: &str =
-    "speed, loopback | speed, 0.5 ms | server CPU, loopback | server CPU, 0.5 ms";
+    "speed, loopback | speed, delayed | server CPU, loopback | server CPU, delayed";
 
 /// The number of messages in the first turn, which prepares the statements.
 pub(crate) const FIRST_TURN: usize = 100;
@@ -68,13 +68,11 @@ impl Comparison {
         Some(Spread::of(values?.into_iter()))
     }
 
-    /// Prints the figures that the tables leave out.
+    /// Prints the ratios, and each side's own figures, which the tables leave out.
     pub(crate) fn print_details(&self, condition: &str) {
         for (name, ratio) in [("speed", self.speed()), ("server CPU", self.server_cpu())] {
             if let Some(ratio) = ratio {
-                progress::tell(format_args!(
-                    "  {condition}: {name} {ratio} (min / median / max)"
-                ));
+                progress::tell(format_args!("  {condition}: {name} {ratio}"));
             }
         }
         for side in [Side::ByHand, Side::Contender] {
@@ -109,9 +107,14 @@ pub(crate) async fn on_each_path(
             server_cpu[path as usize] = comparison.server_cpu();
         }
     }
-    Ok([speed.map(median), server_cpu.map(median)]
+    Ok([speed.map(with_spread), server_cpu.map(with_spread)]
         .concat()
         .join(" | "))
+}
+
+/// Formats a ratio with its spread, or a dash if nothing was measured.
+pub(crate) fn with_spread(ratio: Option<Spread>) -> String {
+    ratio.map_or_else(|| "–".to_owned(), |ratio| ratio.to_string())
 }
 
 /// Formats the median, or a dash if nothing was measured.
@@ -144,15 +147,25 @@ impl Spread {
             most: at(last),
         }
     }
+
+    /// Returns the ratios of the values to a positive `base`.
+    pub(crate) fn relative_to(self, base: f64) -> Self {
+        Self {
+            least: self.least / base,
+            median: self.median / base,
+            most: self.most / base,
+        }
+    }
 }
 
+/// Formats as `1.07 (1.02–1.11)`. A single value has no parentheses, which would suggest that it was repeated.
 impl fmt::Display for Spread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{:.2} / {:.2} / {:.2}",
-            self.least, self.median, self.most
-        )
+        write!(f, "{:.2}", self.median)?;
+        if self.least < self.most {
+            write!(f, " ({:.2}–{:.2})", self.least, self.most)?;
+        }
+        Ok(())
     }
 }
 
@@ -183,5 +196,14 @@ mod tests {
     fn the_median_of_an_even_count_lies_between_the_middle_values() {
         let spread = Spread::of([4.0, 1.0, 2.0, 3.0].into_iter());
         assert_eq!((spread.least, spread.median, spread.most), (1.0, 2.5, 4.0));
+    }
+
+    #[test]
+    fn a_ratio_has_a_spread_only_if_its_rounds_differ() {
+        let speeds = Spread::of([222.0, 204.0, 214.0].into_iter());
+        let ratio = speeds.relative_to(200.0);
+        assert_eq!(with_spread(Some(ratio)), "1.07 (1.02–1.11)");
+        assert_eq!(with_spread(Some(Spread::of([1.07].into_iter()))), "1.07");
+        assert_eq!(with_spread(None), "–");
     }
 }

@@ -27,8 +27,10 @@ arrive in 50 equal turns, each as soon as the previous one is processed. A run t
 fewer messages, so compare that column too. The database is on loopback, and River is set up as in the row `river`.
 
 The figures are medians of the last tenth of a run's turns. The ratios compare them with the median of the same code's
-run of 15 turns without a snapshot. PostgreSQL's tables are analyzed whenever they have doubled, and never vacuumed.
-River therefore slows down without a snapshot too, so its row does not isolate the cost of the snapshot.
+run of 15 turns without a snapshot. There are no rounds here, so a spread covers those last turns.
+
+PostgreSQL's tables are analyzed whenever they have doubled, and never vacuumed. River therefore slows down without a
+snapshot too, so its row does not isolate the cost of the snapshot.
 
 ![Messages per second over time, with and without an old snapshot](snapshot.svg)";
 
@@ -148,15 +150,15 @@ async fn compare(
 
 impl Runs {
     fn cells(&self) -> String {
-        let speed = |turns: &[Taken]| Spread::of(turns.iter().map(Taken::per_second)).median;
-        let cost = |turns: &[Taken]| Spread::of(turns.iter().filter_map(Taken::server_cost)).median;
+        let speed = |turns: &[Taken]| Spread::of(turns.iter().map(Taken::per_second));
+        let cost = |turns: &[Taken]| Spread::of(turns.iter().filter_map(Taken::server_cost));
         let end = &self.with_snapshot[self.with_snapshot.len() * 9 / 10..];
         format!(
-            "{} | {:.0} | {:.2} | {:.2}",
+            "{} | {:.0} | {} | {}",
             messages_in(&self.with_snapshot),
-            speed(end),
-            speed(end) / speed(&self.baseline),
-            cost(end) / cost(&self.baseline),
+            speed(end).median,
+            speed(end).relative_to(speed(&self.baseline).median),
+            cost(end).relative_to(cost(&self.baseline).median),
         )
     }
 }

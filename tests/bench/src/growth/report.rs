@@ -1,11 +1,10 @@
 //! Generates `docs/growth.md` from `report.md`.
 
-use super::claims::{Layouts, Run};
+use super::claims::Layouts;
 use super::consumer::WORKERS;
 use super::dropping::Round;
 use super::idle::Cost;
 use super::{Options, size_name};
-use crate::results::Spread;
 
 #[derive(Debug)]
 pub(super) struct Report {
@@ -23,7 +22,6 @@ impl Report {
     pub(super) fn markdown(&self) -> String {
         format!(
             include_str!("report.md"),
-            targets = self.targets(),
             sizes = self.sizes(),
             drops = self.drops(),
             idle = self.idle(),
@@ -38,62 +36,17 @@ impl Report {
         )
     }
 
-    fn targets(&self) -> String {
-        let [_, samples] = &self.layouts;
-        let (empty, largest) = (&samples[0], &samples[samples.len() - 1]);
-        let across_sizes = |value: fn(&Run) -> f64| {
-            Spread::of(samples.iter().map(|sample| sample.spread(value).median))
-        };
-        let wal = across_sizes(|run| run.wal_bytes);
-        let memory = across_sizes(|run| run.memory_mib);
-        let ratio = largest.ratio(empty).median;
-        let wait = Spread::of(self.drops.iter().map(|round| round.dropping.millis(100))).most;
-        let claim = Spread::of(self.drops.iter().map(|it| it.dropping.longest_claim_millis)).most;
-        let targets = [
-            (
-                "WAL per claim is within 10% across all sizes",
-                format!("{:.0} to {:.0} bytes", wal.least, wal.most),
-                wal.most <= 1.1 * wal.least,
-            ),
-            (
-                "Throughput at the largest size is at least 0.9 of the empty table's",
-                format!("{ratio:.2} at {} rows", size_name(largest.rows)),
-                ratio >= 0.9,
-            ),
-            (
-                "No claim waits more than 100 ms while a partition is dropped",
-                format!("at most {claim:.0} ms"),
-                claim <= 100.0,
-            ),
-            (
-                "The same, including the commit and the ack",
-                format!("at most {wait:.0} ms"),
-                wait <= 100.0,
-            ),
-            (
-                "The process's memory is within 5% across all sizes",
-                format!("{:.1} to {:.1} MiB", memory.least, memory.most),
-                memory.most <= 1.05 * memory.least,
-            ),
-        ];
-        let lines = targets.map(|(target, measured, is_met)| {
-            let result = if is_met { "met" } else { "**missed**" };
-            format!("| {target} | {measured} | {result} |")
-        });
-        lines.join("\n")
-    }
-
     fn sizes(&self) -> String {
         let mut lines = Vec::new();
         for samples in &self.layouts {
             for (sample, unpartitioned) in samples.iter().zip(&self.layouts[0]) {
                 lines.push(format!(
-                    "| {} | {} | {:.0} | {} | {:.2} | {:.0} | {:.0} | {:.2} | {:.0} | {:.1} |",
+                    "| {} | {} | {:.0} | {} | {} | {:.0} | {:.0} | {:.2} | {:.0} | {:.1} |",
                     sample.layout.name(),
                     size_name(sample.rows),
                     sample.spread(|run| run.per_second).median,
                     sample.ratio(&samples[0]),
-                    sample.ratio(unpartitioned).median,
+                    sample.ratio(unpartitioned),
                     sample.spread(|run| run.server_micros).median,
                     sample.spread(|run| run.wal_bytes).median,
                     sample.spread(|run| run.pages).median,
