@@ -14,13 +14,15 @@ CITUS = "inbox-runtime/migrations/citus/colocate.sql"
 ROWS = "tests/guarantees/tests/operations/frozen/v0.1/sqlite.sql"
 LISTING = "docs/public-api/shop.txt"
 ATTRIBUTE = "inbox-runtime/docs/attribute.md"
+OLD_HEADING = "### From 0123abcd (2020-01-01)"
+OLD_STEP = "- `Queue::depth` returns a number."
 RELEASE = {
     MIGRATION: "CREATE TABLE claims (id text);\n",
     CITUS: "SELECT 1;\n",
     ROWS: "INSERT INTO claims VALUES ('m-1');\n",
     ATTRIBUTE: "\n# Options\n\n| `on = 1` | a |\n| `batch(max = 1)` | b |\n| `max = 1` in `batch(..)` | c |\n",
     "Cargo.toml": '[package]\nname = "shop"\n[features]\ndefault = ["tls"]\ntls = []\nnats = []\n',
-    "CHANGELOG.md": "## Upgrade steps\n\n- `Queue::depth` returns a number.\n\n## Features\n",
+    "CHANGELOG.md": f"## Upgrade steps\n\n{OLD_HEADING}\n\n{OLD_STEP}\n\n## Features\n",
     LISTING: """\
 shop::Open  #[non_exhaustive] pub enum Open
 shop::Open::Nack  Nack
@@ -50,8 +52,7 @@ class Compatibility(unittest.TestCase):
         self.write(CHECK, "")
         shutil.copy(Path(__file__).with_name("compatibility"), self.root / CHECK)
         self.git("init")
-        self.commit()
-        self.write("tests/last-release", self.git("rev-parse", "HEAD"))
+        self.release()
         self.commit()
 
     def git(self, *arguments: str) -> str:
@@ -62,6 +63,13 @@ class Compatibility(unittest.TestCase):
         self.git("add", "--all")
         self.git("commit", "--message=change")
 
+    def release(self) -> None:
+        """Commits the working tree as the last release, and starts an empty group of steps for it."""
+        self.commit()
+        self.write("tests/last-release", self.git("rev-parse", "HEAD"))
+        self.heading = self.git("log", "-1", "--abbrev=8", "--format=### From %h (%cs)").strip()
+        self.add_step("")
+
     def write(self, path: str, text: str) -> None:
         (self.root / path).parent.mkdir(parents=True, exist_ok=True)
         (self.root / path).write_text(text)
@@ -70,7 +78,10 @@ class Compatibility(unittest.TestCase):
         self.write(path, "".join(line for line in RELEASE[path].splitlines(keepends=True) if word not in line))
 
     def add_step(self, step: str) -> None:
-        self.write("CHANGELOG.md", RELEASE["CHANGELOG.md"].replace("## Features", f"- {step}\n\n## Features"))
+        self.write_changelog(self.heading, f"- {step}", OLD_HEADING, OLD_STEP)
+
+    def write_changelog(self, *paragraphs: str) -> None:
+        self.write("CHANGELOG.md", "\n\n".join(["## Upgrade steps", *paragraphs, "## Features\n"]))
 
     def check(self) -> subprocess.CompletedProcess[str]:
         return subprocess.run([self.root / CHECK], env=ENVIRONMENT, capture_output=True, text=True, check=False)
@@ -85,7 +96,7 @@ class Compatibility(unittest.TestCase):
         self.assertIn(message, result.stderr)
 
     def assert_needs_step(self, name: str) -> None:
-        self.write("CHANGELOG.md", RELEASE["CHANGELOG.md"])
+        self.add_step("")
         self.assert_fails(f"name `{name}` in")
         self.add_step(f"`{name}` is different.")
         self.assert_passes()
@@ -119,13 +130,47 @@ class Compatibility(unittest.TestCase):
         for step in [*others, "Queue::max_delay", "<!-- `Queue::max_delay` -->", "\n## Fixes\n`Queue::max_delay`"]:
             self.add_step(step)
             self.assert_fails("shop::nats::Queue::max_delay is gone")
-        for step in ["`Queue::max_delay`", "`shop::nats::Queue::max_delay(..)`", "\n### 0.2\n`Queue::max_delay`"]:
+        for step in ["`Queue::max_delay`", "`shop::nats::Queue::max_delay(..)`", "\n#### API\n`Queue::max_delay`"]:
             self.add_step(step)
             self.assert_passes()
 
     def test_a_released_step_does_not_excuse_another_change(self) -> None:
         self.write(LISTING, RELEASE[LISTING].replace("u32", "u64"))
         self.assert_needs_step("Queue::depth")
+
+    def test_a_step_outside_the_group_of_the_release_excuses_nothing(self) -> None:
+        self.remove_lines("max_delay")
+        step = "- `Queue::max_delay` is removed."
+        for paragraphs in [(self.heading, OLD_HEADING, OLD_STEP, step), (step, self.heading, OLD_HEADING, OLD_STEP)]:
+            with self.subTest(paragraphs):
+                self.write_changelog(*paragraphs)
+                self.assert_fails(f'name `Queue::max_delay` in a new step under "{self.heading}"')
+
+    def test_a_reworded_step_excuses_nothing(self) -> None:
+        self.write(LISTING, RELEASE[LISTING].replace("u32", "u64"))
+        self.write_changelog(self.heading, OLD_HEADING, f"{OLD_STEP} Do not parse `Queue::depth`.")
+        self.assert_fails("shop::nats::Queue::depth has changed")
+
+    def test_a_released_step_in_the_group_of_the_release_excuses_nothing(self) -> None:
+        self.write(LISTING, RELEASE[LISTING].replace("u32", "u64"))
+        # The step was moved up, or its heading was renamed.
+        for paragraphs in [(self.heading, OLD_STEP, OLD_HEADING), (self.heading, OLD_STEP)]:
+            with self.subTest(paragraphs):
+                self.write_changelog(*paragraphs)
+                self.assert_fails("shop::nats::Queue::depth has changed")
+
+    def test_the_first_group_must_be_that_of_the_release(self) -> None:
+        self.remove_lines("max_delay")
+        for paragraphs in [(), (OLD_HEADING,), (OLD_HEADING, self.heading), (f"<!--\n{self.heading}\n-->",)]:
+            with self.subTest(paragraphs):
+                self.write_changelog(*paragraphs)
+                self.assert_fails(f'help: add the heading "{self.heading}"')
+                self.assertEqual(self.check().stderr.count("help:"), 1)
+
+    def test_a_heading_can_have_a_longer_hash_and_a_version(self) -> None:
+        commit = self.git("rev-parse", "HEAD~").strip()
+        self.write_changelog(f"### From {commit} (version 0.1.0, 2020-02-02)", OLD_HEADING, OLD_STEP)
+        self.assert_passes()
 
     def test_a_removed_type_or_module_covers_its_members_and_implementations(self) -> None:
         self.remove_lines("Queue")
@@ -140,8 +185,7 @@ class Compatibility(unittest.TestCase):
     def test_another_spelling_by_rustdoc_is_no_change(self) -> None:
         lines = "shop::Failure  type Failure = dyn Error + {}\nshop::Page  impl<T> StructuralPartialEq for Page<T>{}\n"
         self.write(LISTING, RELEASE[LISTING] + lines.format("Sync + Send", ""))
-        self.commit()
-        self.write("tests/last-release", self.git("rev-parse", "HEAD"))
+        self.release()
         self.write(LISTING, RELEASE[LISTING] + lines.format("Send + Sync", " where T: PartialEq"))
         self.assert_passes()
         self.write(LISTING, RELEASE[LISTING] + lines.format("Send", " where T: PartialEq"))
