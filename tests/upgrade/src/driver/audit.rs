@@ -37,7 +37,7 @@ pub(super) fn doubled(effects: &[Effect]) -> Vec<String> {
     repeats.map(describe).collect()
 }
 
-/// Checks only stored mode. The last release lets messages overtake a retry of an inline handler.
+/// Checks only stored mode. The last release lets messages overtake a dead letter of an inline handler.
 pub(super) fn out_of_order(sent: &[Message], effects: &[Effect]) -> Vec<String> {
     let (mut latest, mut found) = (HashMap::new(), Vec::new());
     let applied = effects.iter().filter_map(|e| sent.get(e.number as usize));
