@@ -2,11 +2,20 @@
 //!
 //! The folder `v0.1` has those rows, which are format 1, for each database. **Those files and the results that this
 //! test expects must never change.** `tests/checks/compatibility` compares the files and their migration with the last
-//! release. A new format gets a new migration and rows of its own, as `CONTRIBUTING.md` describes. The same
-//! rules hold for the folder `parked-in-order`, whose rows are a later addition to format 1.
+//! release. A new format gets a new migration and rows of its own, as `CONTRIBUTING.md` describes.
+//!
+//! The same rules hold for the other folders, which have further kinds of rows in format 1. Each belongs to the module
+//! with its name. Apart from `parked-in-order`, commit 37b482a0 wrote them with its clocks set to January 2025, so they
+//! are long past on any machine. A test that needs a recent row moves its time before the migration.
 
+mod dead_letters;
+mod holds;
 mod parked_in_order;
+mod rate_limits;
+mod records;
+mod reports;
 mod service;
+mod too_early;
 
 use std::fs;
 
@@ -68,6 +77,28 @@ async fn load_frozen_rows<Db: TestDatabase>(sandbox: &Sandbox<Db>, folder: &str)
         .lines()
         .find_map(|it| it.strip_prefix("-- Recorded at: "));
     time.unwrap().parse().unwrap()
+}
+
+/// Waits until no message in the database is running or can run now.
+async fn until_none_is_due<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
+    let now = Db::in_seconds(0);
+    let is_due = format!("status = 'pending' AND next_attempt_at <= {now}");
+    let due = format!("inbox_messages WHERE status = 'processing' OR {is_due}");
+    sandbox.until_count(0, &due).await;
+}
+
+/// Returns the ledger's entries in alphabetical order.
+async fn sorted_ledger<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> Vec<String> {
+    let mut ledger = sandbox.ledger().await;
+    ledger.sort();
+    ledger
+}
+
+/// Returns the ids of a consumer's claims in alphabetical order.
+async fn claims<Db: TestDatabase>(sandbox: &Sandbox<Db>, consumer: &str) -> Vec<String> {
+    let rows = format!("inbox_processed_messages WHERE consumer_name = '{consumer}'");
+    let select = format!("SELECT message_id FROM {rows} ORDER BY message_id");
+    sandbox.texts(&select).await
 }
 
 /// Reads every kind of row. Nothing here depends on the rows' age.

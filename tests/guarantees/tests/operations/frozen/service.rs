@@ -97,7 +97,7 @@ pub(super) fn builder<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> InboxBuilder<D
 }
 
 /// Writes `{consumer} {id}` or `{consumer} {id} of {tenant}` to the ledger.
-async fn book<Db: TestDatabase>(
+pub(super) async fn book<Db: TestDatabase>(
     consumer: &str,
     order: &OrderPlaced,
     tx: &mut Tx<Db>,
