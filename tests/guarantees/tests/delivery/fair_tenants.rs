@@ -85,12 +85,13 @@ async fn a_small_tenant_overtakes_a_backlog_that_runs_at_most_n_at_a_time_in_two
         process(&sandbox).await.start().await,
     ];
     publish("large", 0, "not JSON");
-    (1..=1000).for_each(|id| publish("large", id, "12"));
+    // More than both processes together can hold, at the default prefetch of 128.
+    (1..=300).for_each(|id| publish("large", id, "12"));
     sandbox.until_acked().await;
-    (1..=20).for_each(|id| publish("small", id, "12"));
+    (1..=10).for_each(|id| publish("small", id, "12"));
     sandbox.until_acked().await;
     gate.commit().await.unwrap();
-    sandbox.until_count(1020, "reports").await;
+    sandbox.until_count(310, "reports").await;
     for process in running {
         process.stop().await;
     }
@@ -99,7 +100,7 @@ async fn a_small_tenant_overtakes_a_backlog_that_runs_at_most_n_at_a_time_in_two
     let last = format!("SELECT max(position) FROM ({positions}) AS ranked WHERE tenant = 'small'");
     let last = sandbox.number(&last).await;
     println!("the small tenant's last message ran at position {last}");
-    assert!(last < 500, "{last}");
+    assert!(last < 150, "{last}");
     assert_eq!(sandbox.number(AT_A_TIME).await, 2);
     assert_eq!(sandbox.dead_letters().await.len(), 1);
 }

@@ -342,7 +342,7 @@ on_each_database!(
         let inbox = |header| reading(&sandbox, Place::header(header)).register(audit::handler());
         inbox("x-a").build().await.unwrap();
         let admin = sandbox.admin().await;
-        let record = admin.consumers().await.unwrap();
+        let (mut recorded, mut corrected) = ("x-a", "x-b");
         let now = Db::in_seconds(0);
         let letter = "dead_letters (consumer_name, message_id, entry_key, source, reason, failure, attempts, headers, \
             payload)";
@@ -364,20 +364,21 @@ on_each_database!(
         ] {
             let table = rows.split(' ').next().unwrap();
             let insert = format!("INSERT INTO inbox_{rows} VALUES ('billing', 'm-1'{values})");
+            let record = admin.consumers().await.unwrap();
             sandbox.run(&insert).await;
-            assert_refused(inbox("x-b"), USED).await;
+            assert_refused(inbox(corrected), USED).await;
             // The rules of `audit` are unused, but a start that fails replaces nothing.
             assert_eq!(admin.consumers().await.unwrap(), record, "{table}");
 
             let neighbor = format!("UPDATE inbox_{table} SET consumer_name = 'stock'");
             sandbox.run(&neighbor).await;
-            inbox("x-b").build().await.unwrap();
-            inbox("x-a").build().await.unwrap();
+            inbox(corrected).build().await.unwrap();
+            std::mem::swap(&mut recorded, &mut corrected);
         }
         // The purge has removed claims.
         let purged = format!("UPDATE inbox_consumers SET watermark = {now}");
         sandbox.run(&purged).await;
-        assert_refused(inbox("x-b"), USED).await;
+        assert_refused(inbox(corrected), USED).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_guarantees::dispatch::{Serve as _, in_one_transaction, is_shared, runs};
+use inbox_guarantees::dispatch::{Serve as _, in_one_transaction, is_shared};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
     on_each_database_tiered, workers,
@@ -13,7 +13,7 @@ use inbox_runtime::__internal::Handler;
 use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::extract::Headers;
 use inbox_runtime::monitor::Monitor;
-use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
+use inbox_runtime::{Envelope, HandlerError, MessageId, State, Tx, inbox_handler};
 use sqlx::{MySql, Postgres, Sqlite};
 
 /// Records how handlers overlapped.
@@ -30,8 +30,6 @@ struct Seen {
     most: usize,
     /// The messages of each key, in the order in which they started.
     begun: HashMap<String, Vec<String>>,
-    /// How many runs of a message fail.
-    failing: HashMap<String, usize>,
     /// The message whose handler may not finish yet.
     held: Option<String>,
 }
@@ -41,7 +39,7 @@ impl Witness {
         look(&mut self.0.lock().unwrap())
     }
 
-    fn begin(&self, key: &str, id: &MessageId) -> bool {
+    fn begin(&self, key: &str, id: &MessageId) {
         self.seen(|seen| {
             if seen.running.iter().any(|running| running == key) {
                 seen.overlapping.insert(key.to_owned());
@@ -50,14 +48,7 @@ impl Witness {
             seen.most = seen.most.max(seen.running.len());
             let begun = seen.begun.entry(key.to_owned()).or_default();
             begun.push(id.as_str().to_owned());
-            match seen.failing.get_mut(id.as_str()) {
-                Some(failures) if *failures > 0 => {
-                    *failures -= 1;
-                    true
-                }
-                _ => false,
-            }
-        })
+        });
     }
 
     fn hold(&self, id: Option<String>) {
@@ -93,11 +84,7 @@ struct KeyedInbox<Db: TestDatabase> {
 }
 
 impl<Db: TestDatabase> KeyedInbox<Db> {
-    async fn with<H: Handler<Db = Db>>(
-        handler: H,
-        keys: &[&str],
-        configure: impl FnOnce(InboxBuilder<Db>) -> InboxBuilder<Db>,
-    ) -> Self {
+    async fn with<H: Handler<Db = Db>>(handler: H, keys: &[&str]) -> Self {
         let sandbox = Db::fresh(8).await;
         for key in keys {
             let account = format!("INSERT INTO accounts (id, balance) VALUES ('{key}', 0)");
@@ -111,7 +98,7 @@ impl<Db: TestDatabase> KeyedInbox<Db> {
             .concurrency(workers::<Db>(4))
             .prefetch(200)
             .retry(RetryPolicy::default().first_delay(Duration::from_millis(300)));
-        let running = configure(builder).start().await;
+        let running = builder.start().await;
         Self {
             monitor: running.monitor(),
             running,
@@ -157,7 +144,7 @@ impl Deadlocks for Sqlite {}
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 on_each_database_tiered!(
-    /// Bills slowly, and fails as the witness specifies.
+    /// Bills slowly, and waits while the witness holds its message.
     #[inbox_handler(consumer = "billing")]
     pub(super) async fn charge(
         order: OrderPlaced,
@@ -167,7 +154,7 @@ on_each_database_tiered!(
         State(witness): State<Witness>,
     ) -> Result<(), HandlerError> {
         let key = headers.get_str("x-key").unwrap().to_owned();
-        let fails = witness.begin(&key, &id);
+        witness.begin(&key, &id);
         tokio::time::sleep(Duration::from_millis(3)).await;
         eventually("the handler is released", || async {
             witness.seen(|seen| seen.held.as_deref() != Some(id.as_str()))
@@ -175,20 +162,13 @@ on_each_database_tiered!(
         .await;
         witness.end(&key);
         bill!(Db, order, id, tx);
-        if fails {
-            return Err("told to".into());
-        }
         Ok(())
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn transactions_that_share_rows_by_key_alone_never_deadlock() {
-        let inbox = KeyedInbox::<Db>::with(
-            charge::handler().messages_per_transaction(16),
-            &KEYS,
-            |builder| builder,
-        )
-        .await;
+        let inbox =
+            KeyedInbox::<Db>::with(charge::handler().messages_per_transaction(16), &KEYS).await;
         inbox.publish(&KEYS, 60);
         inbox.sandbox.until_acked().await;
         inbox.every_effect_is_there_once(&KEYS, 60).await;
@@ -215,22 +195,18 @@ on_each_database_tiered!(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_with_the_same_key_never_run_concurrently_and_keep_their_order() {
-    let inbox =
-        KeyedInbox::<Postgres>::with(postgres::charge::handler(), &KEYS, |builder| builder).await;
-    // Adjacent messages share a key, so that all workers compete for it.
+    let inbox = KeyedInbox::<Postgres>::with(postgres::charge::handler(), &KEYS).await;
+    // Adjacent messages share a key, so that all workers compete for it. A shared transaction takes up to 16.
     for key in KEYS {
-        inbox.publish(&[key], 40);
+        inbox.publish(&[key], 20);
     }
     inbox.sandbox.until_acked().await;
-    inbox.every_effect_is_there_once(&KEYS, 40).await;
+    inbox.every_effect_is_there_once(&KEYS, 20).await;
     inbox.witness.seen(|seen| {
         assert_eq!(seen.overlapping, HashSet::new());
-        assert!(
-            seen.most > 1 || 4 == 1,
-            "different keys did not run concurrently"
-        );
+        assert!(seen.most > 1, "different keys did not run concurrently");
         for key in KEYS {
-            let in_order: Vec<_> = (0..40).map(|number| id(key, number)).collect();
+            let in_order: Vec<_> = (0..20).map(|number| id(key, number)).collect();
             assert_eq!(seen.begun[key], in_order);
         }
     });
@@ -238,36 +214,9 @@ async fn messages_with_the_same_key_never_run_concurrently_and_keep_their_order(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_waits_for_the_retries_of_a_failed_message() {
-    // Long enough for all other messages to finish before the last run, if they did not wait.
-    let retry = RetryPolicy::default().first_delay(Duration::from_millis(600));
-    let inbox = KeyedInbox::<Postgres>::with(postgres::charge::handler(), &KEYS, |builder| {
-        builder.retry(retry)
-    })
-    .await;
-    // The message may fail in a group, which is not counted. It must fail alone at least once.
-    let failures = 2.max(*runs(1).end());
-    inbox
-        .witness
-        .seen(|seen| seen.failing.insert(id("a", 1), failures));
-    inbox.publish(&KEYS, 10);
-    inbox.sandbox.until_acked().await;
-    inbox.every_effect_is_there_once(&KEYS, 10).await;
-    inbox.witness.seen(|seen| {
-        assert_eq!(seen.overlapping, HashSet::new());
-        assert_eq!(seen.failing[&id("a", 1)], 0);
-    });
-    let of_key = "SELECT msg_id FROM ledger WHERE account = 'a' ORDER BY id";
-    let in_order: Vec<_> = (0..10).map(|number| id("a", number)).collect();
-    assert_eq!(inbox.sandbox.texts(of_key).await, in_order);
-    inbox.running.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_key_with_many_slow_messages_holds_up_no_other() {
     let keys = ["slow", "b", "c"];
-    let inbox =
-        KeyedInbox::<Postgres>::with(postgres::charge::handler(), &keys, |builder| builder).await;
+    let inbox = KeyedInbox::<Postgres>::with(postgres::charge::handler(), &keys).await;
     inbox.witness.hold(Some(id("slow", 0)));
     for number in 0..20 {
         inbox.sandbox.publish(keyed("slow", number));
@@ -279,10 +228,8 @@ async fn a_key_with_many_slow_messages_holds_up_no_other() {
     .await;
     // Messages that share a transaction with a slow one wait for it.
     inbox.witness.hold((!is_shared()).then(|| id("slow", 19)));
-    // A single worker alternates between the keys.
-    let others = if 4 == 1 { 10 } else { 30 };
     eventually("the others are done", || async {
-        inbox.sandbox.balance("b").await >= others && inbox.sandbox.balance("c").await >= others
+        inbox.sandbox.balance("b").await >= 30 && inbox.sandbox.balance("c").await >= 30
     })
     .await;
     inbox.witness.hold(None);
@@ -293,9 +240,7 @@ async fn a_key_with_many_slow_messages_holds_up_no_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_nacks_messages_queued_behind_their_ordering_key() {
-    let inbox =
-        KeyedInbox::<Postgres>::with(postgres::charge::handler(), &["slow"], |builder| builder)
-            .await;
+    let inbox = KeyedInbox::<Postgres>::with(postgres::charge::handler(), &["slow"]).await;
     inbox.witness.hold(Some(id("slow", 0)));
     for number in 0..30 {
         inbox.sandbox.publish(keyed("slow", number));

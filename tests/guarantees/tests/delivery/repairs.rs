@@ -169,8 +169,9 @@ on_each_database_tiered!(
         for is_stored in [false, true] {
             let shop = Shop::new(is_stored).await;
             let running = shop.start("orders", WRONG).await;
-            let names = Vec::from_iter((10..30).map(|number| format!("e-{number}")));
-            let order = |(number, name): (usize, &String)| event(name, &format!("acc-{}", number % 5), true, 1);
+            // Three accounts with three orders each, so that several dead letters share each wrong id.
+            let names = Vec::from_iter((10..19).map(|number| format!("e-{number}")));
+            let order = |(number, name): (usize, &String)| event(name, &format!("acc-{}", number % 3), true, 1);
             let orders = || names.iter().enumerate().map(order);
             // The first order of one account is rejected after its call, so the others of that account are blocked.
             shop.world.lock().unwrap().rejects = true;
@@ -181,12 +182,12 @@ on_each_database_tiered!(
 
             let running = shop.correct_the_id().await;
             let report = shop.repair(DeadLetterReason::Collision).await;
-            assert_eq!(report.to_string(), "12 changed, 0 skipped, 0 failed");
-            assert_eq!(shop.repair(DeadLetterReason::Blocked).await.changed, 3);
+            assert_eq!(report.to_string(), "4 changed, 0 skipped, 0 failed");
+            assert_eq!(shop.repair(DeadLetterReason::Blocked).await.changed, 2);
             let letters = shop.sandbox.admin().await.dead_letters();
             assert_eq!(letters.replay_all(&billing(), drop).await.unwrap().changed, 1);
             // Each order that gave up its id has a claim under the new one.
-            shop.send(orders().skip(5)).await;
+            shop.send(orders().skip(3)).await;
             running.stop().await;
             let names = Vec::from_iter(names.iter().map(String::as_str));
             shop.assert_once(&names, &names).await;

@@ -15,8 +15,12 @@ use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::testing::FailPoint;
 use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Tx, inbox_handler};
 
-/// The size of the backlog.
-const MANY: usize = 120;
+/// The size of the backlog. The faulty message, m-28, is inside the second group of 16, and more than half of the
+/// prefetch is behind it.
+const MANY: usize = 60;
+
+/// Room for the running group, the next one, and one whose acks are on their way.
+const PREFETCH: usize = 48;
 
 /// The fail points that one worker passed, in order.
 #[derive(Clone, Default)]
@@ -86,7 +90,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         let seen = steps.clone();
         let stage = Stage::start(&sandbox.pool, script, Shared(handler), |builder| {
             configure(builder)
-                .prefetch(64)
+                .prefetch(PREFETCH)
                 .on_fail_point(move |step, _| seen.0.lock().unwrap().push(step))
         })
         .await;
@@ -107,7 +111,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         self.stage.until_finished(&self.sandbox).await;
     }
 
-    /// Asserts that every delivery was acked and every message stored once. Only m-60 may be a dead letter.
+    /// Asserts that every delivery was acked and every message stored once. Only m-28 may be a dead letter.
     async fn harmed_nobody(&self, dead: &[&str]) {
         assert!(
             self.steps.most_in_one_transaction() > 1,
@@ -117,7 +121,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         let balance = self.sandbox.balance("acc-1").await;
         let stored = MANY - dead.len();
         assert_eq!(balance, 100 * i64::try_from(stored).unwrap());
-        let is_stored = |id: &String| id != "m-60" || dead.is_empty();
+        let is_stored = |id: &String| id != "m-28" || dead.is_empty();
         let stored = (0..MANY).map(id).filter(is_stored);
         self.sandbox.assert_stored_exactly(stored).await;
         let counted = "SELECT message_id FROM inbox_attempts WHERE attempts > 0";
@@ -128,7 +132,7 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
         }
     }
 
-    /// After m-60 committed the claims of its whole group, asserts that each message took effect or is reported.
+    /// After m-28 committed the claims of its whole group, asserts that each message took effect or is reported.
     async fn lost_nobody(&self) {
         assert!(
             self.steps.most_in_one_transaction() > 1,
@@ -143,10 +147,11 @@ impl<Db: TestDatabase + ScriptDatabase> Crowd<Db> {
             .sandbox
             .texts("SELECT message_id FROM inbox_dead_letters")
             .await;
-        assert!(told.contains(&id(60)), "{told:?}");
+        assert!(told.contains(&id(28)), "{told:?}");
+        let ledger = self.sandbox.ledger().await;
         for number in 0..MANY {
             let id = id(number);
-            let rows = self.sandbox.ledger_rows(&id).await;
+            let rows = ledger.iter().filter(|billed| **billed == id).count();
             assert!(
                 rows == 1 || (rows == 0 && told.contains(&id)),
                 "{id}: {rows} rows"
@@ -222,13 +227,13 @@ on_each_database_tiered!(
             Step::Sleep(Duration::from_secs(5)),
             run("SELEKT"),
         ] {
-            let crowd = crowd(Script::default().always("m-60", [step])).await;
+            let crowd = crowd(Script::default().always("m-28", [step])).await;
             crowd.harmed_nobody(&["attempts_exhausted"]).await;
             crowd.stage.stop().await;
         }
     }
 
-    /// m-60 hangs, and holds a value that panics when the timeout drops it.
+    /// m-28 hangs, and holds a value that panics when the timeout drops it.
     #[inbox_handler(consumer = "billing", timeout = "300ms", max_attempts = 2)]
     async fn drops_badly(
         order: OrderPlaced,
@@ -236,21 +241,21 @@ on_each_database_tiered!(
         id: MessageId,
     ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
-        if id.as_str() == "m-60" {
+        if id.as_str() == "m-28" {
             let _armed = Armed;
             std::future::pending::<()>().await;
         }
         Ok(())
     }
 
-    /// m-60 fails with an error that panics when it is displayed.
+    /// m-28 fails with an error that panics when it is displayed.
     #[inbox_handler(consumer = "billing", max_attempts = 2)]
     async fn fails_without_a_text(
         order: OrderPlaced,
         tx: &mut Tx<Db>,
         id: MessageId,
     ) -> Result<(), Textless> {
-        if id.as_str() == "m-60" {
+        if id.as_str() == "m-28" {
             return Err(Textless);
         }
         let billed: Result<(), HandlerError> = async {
@@ -283,8 +288,8 @@ on_each_database_tiered!(
             Script::default(),
             Shared(charge::handler()),
             |builder| {
-                builder.prefetch(64).on_fail_point(move |step, id| {
-                    if step == FailPoint::AfterHandler && id == "m-60" {
+                builder.prefetch(PREFETCH).on_fail_point(move |step, id| {
+                    if step == FailPoint::AfterHandler && id == "m-28" {
                         let left = {
                             let mut panics = panics.lock().unwrap();
                             let left = *panics;
@@ -300,11 +305,11 @@ on_each_database_tiered!(
         for number in 0..MANY {
             stage.publish(&id(number));
         }
-        all_acked(&stage.broker).await;
+        stage.until_finished(&sandbox).await;
         for number in 0..MANY {
             let id = id(number);
             sandbox.assert_stored_once(&id).await;
-            let most = if number == 60 { 3 } else { 2 };
+            let most = if number == 28 { 3 } else { 2 };
             assert!(
                 stage.script.runs(&id) <= most,
                 "{id} was run {} times",
@@ -329,7 +334,7 @@ on_each_database_tiered!(
         id: MessageId,
     ) -> Result<(), HandlerError> {
         bill!(Db, order, id, tx);
-        if id.as_str() == "m-60" {
+        if id.as_str() == "m-28" {
             return Err(HandlerError::reject("no such product"));
         }
         Ok(())
@@ -339,7 +344,7 @@ on_each_database_tiered!(
     async fn an_undecodable_message_does_not_affect_the_rest_of_its_group() {
         let crowd = Crowd::of(charge::handler(), Script::default(), 16).await;
         for number in 0..MANY {
-            let message = if number == 60 {
+            let message = if number == 28 {
                 inbox_runtime::Envelope::new("{")
                     .id(id(number))
                     .message_type("OrderPlaced")
@@ -355,27 +360,27 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_handler_that_rolls_back_the_group_is_identified_by_running_it_alone() {
-        let crowd = crowd(Script::default().always("m-60", [swallow("ROLLBACK")])).await;
+        let crowd = crowd(Script::default().always("m-28", [swallow("ROLLBACK")])).await;
         crowd.harmed_nobody(rolled_back::<Db>()).await;
         crowd.stage.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_that_recovers_is_processed_with_its_failure_forgotten() {
-        let crowd = crowd(Script::default().once("m-60", [Step::Fail("not yet")])).await;
+        let crowd = crowd(Script::default().once("m-28", [Step::Fail("not yet")])).await;
         crowd.harmed_nobody(&[]).await;
         // Once in its group, which is not counted, and then alone.
-        assert!(crowd.stage.script.runs("m-60") >= 2);
+        assert!(crowd.stage.script.runs("m-28") >= 2);
         crowd.stage.stop().await;
     }
 );
 
-/// m-60 commits the shared transaction.
+/// m-28 commits the shared transaction.
 fn commits_for_all() -> Script {
-    Script::default().always("m-60", [run("COMMIT")])
+    Script::default().always("m-28", [run("COMMIT")])
 }
 
-/// m-60 violates a deferred constraint, which MariaDB does not support. The next claims were to be sent with that
+/// m-28 violates a deferred constraint, which MariaDB does not support. The next claims were to be sent with that
 /// commit. They must not be made twice, and must not block another session.
 async fn refused_commit<H: Handler>(handler: H)
 where
@@ -386,7 +391,7 @@ where
         "CREATE TABLE child (account TEXT REFERENCES accounts (id) DEFERRABLE INITIALLY DEFERRED)";
     sandbox.run(child).await;
     let orphan = run("INSERT INTO child VALUES ('nobody')");
-    let script = Script::default().always("m-60", [orphan]);
+    let script = Script::default().always("m-28", [orphan]);
     let crowd = Crowd::on(sandbox, handler, script, |builder| {
         builder.claim_timeout(Duration::from_secs(120))
     })
@@ -426,7 +431,7 @@ mod on_mysql {
             "START TRANSACTION",
             "CREATE TABLE another (id INT)",
         ] {
-            let crowd = crowd(Script::default().always("m-60", [swallow(text)])).await;
+            let crowd = crowd(Script::default().always("m-28", [swallow(text)])).await;
             crowd.harmed_nobody(&[]).await;
             crowd.stage.stop().await;
         }
@@ -441,7 +446,7 @@ mod on_postgres {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_swallowed_error_is_identified_by_running_the_message_alone() {
-        let crowd = crowd(Script::default().always("m-60", [swallow("SELECT 1/0")])).await;
+        let crowd = crowd(Script::default().always("m-28", [swallow("SELECT 1/0")])).await;
         crowd.harmed_nobody(&["attempts_exhausted"]).await;
         crowd.stage.stop().await;
     }
@@ -455,17 +460,17 @@ mod on_postgres {
             let sandbox = Postgres::fresh(4).await;
             let mut holder = sandbox.pool.begin().await.unwrap();
             sqlx::query(LOCK).execute(&mut *holder).await.unwrap();
-            let script = Script::default().always("m-60", steps);
+            let script = Script::default().always("m-28", steps);
             let crowd = Crowd::on(sandbox, patient::handler(), script, |builder| builder).await;
             (0..MANY).for_each(|number| crowd.stage.publish(&id(number)));
             eventually("all earlier messages are acked", || async {
-                (0..60).all(|number| crowd.stage.acks(&id(number)) == 1)
+                (0..28).all(|number| crowd.stage.acks(&id(number)) == 1)
             })
             .await;
             let waiting = "pg_stat_activity WHERE wait_event = 'advisory' \
                            AND datname = current_database()";
             crowd.sandbox.until_count(1, waiting).await;
-            assert_eq!(crowd.stage.acks("m-60"), 0);
+            assert_eq!(crowd.stage.acks("m-28"), 0);
             holder.rollback().await.unwrap();
             all_acked(&crowd.stage.broker).await;
             crowd.harmed_nobody(&[]).await;
@@ -512,7 +517,7 @@ mod on_postgres {
             vec![run("COMMIT"), Step::Fail("out of stock")],
             vec![run("COMMIT"), run("BEGIN"), Step::Fail("out of stock")],
         ] {
-            let crowd = crowd(Script::default().always("m-60", steps)).await;
+            let crowd = crowd(Script::default().always("m-28", steps)).await;
             crowd.lost_nobody().await;
             crowd.stage.stop().await;
         }
@@ -547,7 +552,7 @@ mod on_postgres {
         for level in ["read committed", "repeatable read"] {
             let mut sandbox = Postgres::fresh(4).await;
             sandbox.set("default_transaction_isolation", level).await;
-            let script = Script::default().always("m-60", steps.clone());
+            let script = Script::default().always("m-28", steps.clone());
             let crowd = Crowd::on(sandbox, charge::handler(), script, |builder| builder).await;
             crowd.deliver(1).await;
             crowd.lost_nobody().await;

@@ -54,7 +54,8 @@ async fn writers(sandbox: &Sandbox<Postgres>, id: &str) -> Vec<String> {
 async fn a_row_leads_to_its_message_unless_it_was_written_in_a_savepoint_or_changed() {
     let deployment = Deployment::new("").await;
     let sandbox = &deployment.sandbox;
-    let ids = Vec::from_iter((0..400).map(|number| format!("m-{number}")));
+    // Each kind has more messages than the 16 that the replicas prefetch, so some arrive after the outage.
+    let ids = Vec::from_iter((0..40).map(|number| format!("m-{number}")));
     for (id, kind) in ids.iter().zip(["OrderPlaced", "Stored"].iter().cycle()) {
         sandbox.publish(order(id).message_type(*kind));
         sandbox.publish(order(id).message_type(*kind));
@@ -68,7 +69,7 @@ async fn a_row_leads_to_its_message_unless_it_was_written_in_a_savepoint_or_chan
             .register(nested::handler())
     };
     deployment.run("ledger", replica).await;
-    assert_eq!(sandbox.ledger_total().await, 401);
+    assert_eq!(sandbox.ledger_total().await, 41);
 
     sandbox
         .run("VACUUM FREEZE ledger, inbox_processed_messages")

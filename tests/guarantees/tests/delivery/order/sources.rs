@@ -27,12 +27,12 @@ fn reordering() -> Capabilities {
 }
 
 async fn problems(
+    shop: &Shop<Sqlite>,
     handler: impl Handler<Db = Sqlite>,
     capabilities: Capabilities,
     is_unordered: bool,
 ) -> Vec<String> {
-    let shop = Shop::<Sqlite>::new().await;
-    let source = SourceConfig::new(queue(&shop, capabilities));
+    let source = SourceConfig::new(queue(shop, capabilities));
     let source = if is_unordered {
         source.unordered()
     } else {
@@ -49,11 +49,12 @@ async fn problems(
 
 #[tokio::test]
 async fn only_an_order_that_the_source_is_known_not_to_keep_is_refused() {
+    let shop = Shop::<Sqlite>::new().await;
     let by_key = || reordering().orders_by_key(true);
     for refused in [
-        problems(Sqlite::by_payload(), reordering(), false).await,
-        problems(Sqlite::stored(), reordering(), false).await,
-        problems(Sqlite::by_source(), by_key(), false).await,
+        problems(&shop, Sqlite::by_payload(), reordering(), false).await,
+        problems(&shop, Sqlite::stored(), reordering(), false).await,
+        problems(&shop, Sqlite::by_source(), by_key(), false).await,
     ] {
         assert_eq!(refused.len(), 1, "{refused:?}");
         for part in [
@@ -65,11 +66,11 @@ async fn only_an_order_that_the_source_is_known_not_to_keep_is_refused() {
         }
     }
     for accepted in [
-        problems(Sqlite::by_source(), reordering(), false).await,
-        problems(Sqlite::by_payload(), Capabilities::new(), false).await,
-        problems(Sqlite::by_payload(), reordering(), true).await,
-        problems(Sqlite::stored(), reordering(), true).await,
-        problems(Sqlite::by_source(), by_key(), true).await,
+        problems(&shop, Sqlite::by_source(), reordering(), false).await,
+        problems(&shop, Sqlite::by_payload(), Capabilities::new(), false).await,
+        problems(&shop, Sqlite::by_payload(), reordering(), true).await,
+        problems(&shop, Sqlite::by_source(), by_key(), true).await,
+        problems(&shop, Sqlite::stored(), reordering(), true).await,
     ] {
         assert_eq!(accepted, [""; 0]);
     }

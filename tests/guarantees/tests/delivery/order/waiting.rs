@@ -11,6 +11,9 @@ use super::{HOUR, Handlers, Run, SOON, Shop, ids};
 
 const PREFETCH: usize = 32;
 
+/// More messages than the prefetch holds, so they cannot all wait in memory or be parked together.
+const BACKLOG: usize = PREFETCH + PREFETCH / 2;
+
 /// Parks `a-0` for an hour, with this many messages behind it.
 async fn with_waiting_key<Db: Handlers>(behind: usize) -> (Shop<Db>, inbox_guarantees::Running) {
     let shop = Shop::<Db>::new().await;
@@ -54,28 +57,28 @@ async fn a_backlog_runs_in_order_after_a_restart<Db: Handlers>(behind: usize) {
 on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
     async fn a_waiting_key_holds_up_no_other_and_then_runs_in_order() {
-        a_backlog_runs_in_order_after_a_restart::<Db>(5 * PREFETCH).await;
+        a_backlog_runs_in_order_after_a_restart::<Db>(BACKLOG).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_busy_key_returns_to_the_inline_path_under_traffic() {
-        let (shop, running) = with_waiting_key::<Db>(200).await;
-        let mut published = 201;
+        let (shop, running) = with_waiting_key::<Db>(BACKLOG).await;
+        let monitor = running.monitor();
+        let mut published = BACKLOG + 1;
         {
-            // The broker always has more messages than the inbox can take.
+            // The broker always has more messages than the inbox can take. They begin once `a-0` has followed the three
+            // messages of `b`, because until then they would all be parked.
             let mut traffic = pin!(async {
                 loop {
-                    if shop.sandbox.broker.queue_state("orders").ready < 4 * PREFETCH {
-                        shop.publish(ids("a", published..published + 4 * PREFETCH));
-                        published += 4 * PREFETCH;
+                    let is_draining = monitor.total().processed > 3;
+                    if is_draining && shop.sandbox.broker.queue_state("orders").ready < PREFETCH {
+                        shop.publish(ids("a", published..published + 2 * PREFETCH));
+                        published += 2 * PREFETCH;
                     }
                     tokio::time::sleep(SOON / 3).await;
                 }
             });
             shop.retry_now().await;
-            shop.sandbox
-                .until_count(1, "ledger WHERE msg_id = 'a-0'")
-                .await;
             let inline = "ledger WHERE msg_id LIKE 'a-%' AND NOT EXISTS \
                 (SELECT 1 FROM inbox_messages WHERE message_id = msg_id)";
             // The limit is a number of messages, so that it does not depend on the machine's speed.
@@ -156,7 +159,7 @@ on_each_database!(
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_messages_make_room_in_a_full_prefetch_and_never_return_to_the_broker() {
     let shop = Shop::<Postgres>::new().await;
-    let failing = Vec::from_iter((0..3 * PREFETCH).map(|key| format!("{key}-0")));
+    let failing = Vec::from_iter((0..2 * PREFETCH).map(|key| format!("{key}-0")));
     for id in &failing {
         shop.plan.set(id, [Run::RetryAfter(HOUR)]);
     }
