@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::{TestDatabase as _, sqs};
+use inbox_guarantees::{Sandbox, TestDatabase as _, sqs};
 use inbox_runtime::adapter::Source;
 use inbox_runtime::brokers::kafka::Kafka;
 use inbox_runtime::brokers::nats::Nats;
@@ -36,8 +36,13 @@ async fn book(
 }
 
 /// Delivers a message twice, and returns the ids under which it was booked, or else its outcome.
-async fn booked(source: SourceConfig, message: Envelope) -> Result<Vec<String>, TestOutcome> {
-    let sandbox = Sqlite::fresh(4).await;
+async fn booked(
+    sandbox: &Sandbox<Sqlite>,
+    source: SourceConfig,
+    message: Envelope,
+) -> Result<Vec<String>, TestOutcome> {
+    // Each test inbox has its own tables, so only the ledger remains from an earlier call.
+    sandbox.run("DELETE FROM ledger").await;
     let inbox = TestInbox::start(&sandbox.pool, |inbox| {
         let inbox = inbox.retention(Duration::from_hours(31 * 24));
         inbox
@@ -54,9 +59,16 @@ async fn booked(source: SourceConfig, message: Envelope) -> Result<Vec<String>, 
         .await)
 }
 
-async fn assert_booked(source: impl Source, message: Envelope, id: &str) {
+async fn assert_booked(
+    sandbox: &Sandbox<Sqlite>,
+    source: impl Source,
+    message: Envelope,
+    id: &str,
+) {
     assert_eq!(
-        booked(SourceConfig::new(source), message).await.unwrap(),
+        booked(sandbox, SourceConfig::new(source), message)
+            .await
+            .unwrap(),
         [id]
     );
 }
@@ -72,18 +84,33 @@ fn sqs() -> impl Source {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_has_the_id_type_and_headers_that_its_scheme_gives_it() {
+    let sandbox = Sqlite::fresh(4).await;
     let body = r#"{"id":"evt_1","event_id":"Ev1","type":"paid","cents":7}"#;
     let request = || Envelope::new(body).header("authorization", "Bearer hush");
-    assert_booked(Webhook::new("/", Stripe::new("s")), request(), "shop/evt_1").await;
     assert_booked(
+        &sandbox,
+        Webhook::new("/", Stripe::new("s")),
+        request(),
+        "shop/evt_1",
+    )
+    .await;
+    assert_booked(
+        &sandbox,
         Webhook::new("/", Stripe::new("s")),
         request().id("other"),
         "shop/evt_1",
     )
     .await;
-    assert_booked(Webhook::new("/", Slack::new("s")), request(), "shop/Ev1").await;
+    assert_booked(
+        &sandbox,
+        Webhook::new("/", Slack::new("s")),
+        request(),
+        "shop/Ev1",
+    )
+    .await;
     let standard = || Webhook::new("/", StandardWebhooks::new("whsec_c2VjcmV0"));
     assert_booked(
+        &sandbox,
         standard(),
         request().header("webhook-id", "msg_1"),
         "shop/msg_1",
@@ -93,8 +120,9 @@ async fn a_webhook_has_the_id_type_and_headers_that_its_scheme_gives_it() {
     let push = request()
         .header("X-GitHub-Delivery", "d-1")
         .header("X-GitHub-Event", "paid");
-    assert_booked(github(), push, "shop/d-1").await;
+    assert_booked(&sandbox, github(), push, "shop/d-1").await;
     assert_booked(
+        &sandbox,
         github(),
         request().id("d-2").message_type("paid"),
         "shop/d-2",
@@ -104,14 +132,21 @@ async fn a_webhook_has_the_id_type_and_headers_that_its_scheme_gives_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_message_has_the_id_and_type_of_its_headers_subject_or_wrapper() {
+    let sandbox = Sqlite::fresh(4).await;
     let sent = || Envelope::new(r#"{"cents":7}"#).header("message-id", "m-1");
     let nats = || Nats::new("nats://unused").consumer("SHOP", "billing");
-    assert_booked(kafka(), sent().header("message-type", "paid"), "m-1").await;
-    assert_booked(nats(), sent().key("paid"), "m-1").await;
-    assert_booked(nats(), Envelope::new(EVENT), "5:/shop:1").await;
+    assert_booked(
+        &sandbox,
+        kafka(),
+        sent().header("message-type", "paid"),
+        "m-1",
+    )
+    .await;
+    assert_booked(&sandbox, nats(), sent().key("paid"), "m-1").await;
+    assert_booked(&sandbox, nats(), Envelope::new(EVENT), "5:/shop:1").await;
     let redis = Redis::new("redis://unused").stream("shop", "billing");
-    assert_booked(redis, sent().header("type", "paid"), "m-1").await;
-    assert_booked(sqs(), sent().header("type", "paid"), "m-1").await;
+    assert_booked(&sandbox, redis, sent().header("type", "paid"), "m-1").await;
+    assert_booked(&sandbox, sqs(), sent().header("type", "paid"), "m-1").await;
     let text = |value| json!({ "Type": "String", "Value": value });
     let notification = json!({
         "Type": "Notification",
@@ -119,7 +154,13 @@ async fn a_broker_message_has_the_id_and_type_of_its_headers_subject_or_wrapper(
         "Message": r#"{"cents":7}"#,
         "MessageAttributes": { "message-id": text("m-1"), "type": text("paid") },
     });
-    assert_booked(sqs(), Envelope::new(notification.to_string()), "m-1").await;
+    assert_booked(
+        &sandbox,
+        sqs(),
+        Envelope::new(notification.to_string()),
+        "m-1",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -133,6 +174,7 @@ async fn the_error_for_an_unlabeled_cloud_event_names_a_transform_that_reads_it(
         .unwrap();
     let line = line.lines().next().unwrap();
 
+    let sandbox = Sqlite::fresh(4).await;
     // Python's SDK sends the content type of the event's data, or none.
     let messages = [
         Envelope::new(EVENT),
@@ -140,13 +182,13 @@ async fn the_error_for_an_unlabeled_cloud_event_names_a_transform_that_reads_it(
     ];
     for source in [SourceConfig::new(kafka()), SourceConfig::new(sqs())] {
         for message in &messages {
-            let outcome = booked(source.clone(), message.clone()).await;
+            let outcome = booked(&sandbox, source.clone(), message.clone()).await;
             assert!(
                 matches!(&outcome, Err(TestOutcome::DeadLetter(why)) if why.contains(line)),
                 "{outcome:?}"
             );
             assert_eq!(
-                booked(labeled(source.clone()), message.clone())
+                booked(&sandbox, labeled(source.clone()), message.clone())
                     .await
                     .unwrap(),
                 ["5:/shop:1"]
@@ -158,7 +200,12 @@ async fn the_error_for_an_unlabeled_cloud_event_names_a_transform_that_reads_it(
     let plain = SourceConfig::new(kafka())
         .id("payload:/id")
         .message_type("payload:/type");
-    let outcome = booked(plain, Envelope::new(EVENT.replace("paid", "viewed"))).await;
+    let outcome = booked(
+        &sandbox,
+        plain,
+        Envelope::new(EVENT.replace("paid", "viewed")),
+    )
+    .await;
     assert!(
         matches!(&outcome, Err(TestOutcome::DeadLetter(why)) if !why.contains("CloudEvent")),
         "{outcome:?}"

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_guarantees::rabbitmq::TestQueue;
-use inbox_guarantees::{BuilderExt as _, TestDatabase as _, environment, sqs, unique};
+use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase as _, environment, sqs, unique};
 use inbox_runtime::brokers::kafka::Kafka;
 use inbox_runtime::brokers::nats::Nats;
 use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMq};
@@ -17,8 +17,11 @@ use sqlx::Sqlite;
 /// Nothing listens on this port.
 const NOWHERE: &str = "127.0.0.1:1";
 
-async fn assert_refused(publisher: impl Publisher + 'static, says: &str) {
-    let sandbox = Sqlite::fresh(4).await;
+async fn assert_refused(
+    sandbox: &Sandbox<Sqlite>,
+    publisher: impl Publisher + 'static,
+    says: &str,
+) {
     let recorded = sandbox.count("inbox_relay").await;
     let refused = Inbox::builder(sandbox.pool.clone())
         .relay(publisher)
@@ -51,17 +54,24 @@ fn sqs() -> Sqs {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unescaped_password_is_refused_with_a_hint() {
+    let sandbox = Sqlite::fresh(4).await;
     for password in [
         "hush#cd", "12#hush", "hush/cd", "hush?cd", "a@b#hush", "/hush", "?hush", "12?hush",
     ] {
         let url = |scheme: &str| format!("{scheme}://guest:{password}@{NOWHERE}");
-        assert_refused(RabbitMq::new(url("amqp")).publisher(), "`%23`").await;
-        assert_refused(Nats::new(url("nats")).publisher(), "`%23`").await;
-        assert_refused(Redis::new(url("redis")).publisher(), "`%23`").await;
+        assert_refused(&sandbox, RabbitMq::new(url("amqp")).publisher(), "`%23`").await;
+        assert_refused(&sandbox, Nats::new(url("nats")).publisher(), "`%23`").await;
+        assert_refused(&sandbox, Redis::new(url("redis")).publisher(), "`%23`").await;
     }
     // On RabbitMQ, this would be a port and a virtual host.
-    assert_refused(Nats::new("nats://guest:12/hush@host").publisher(), "`%2F`").await;
     assert_refused(
+        &sandbox,
+        Nats::new("nats://guest:12/hush@host").publisher(),
+        "`%2F`",
+    )
+    .await;
+    assert_refused(
+        &sandbox,
         Redis::new("redis://guest:12/hush@host").publisher(),
         "`%2F`",
     )
@@ -70,14 +80,16 @@ async fn an_unescaped_password_is_refused_with_a_hint() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_setting_is_refused_before_the_broker_is_recorded() {
+    let sandbox = Sqlite::fresh(4).await;
     let (kafka, rabbit) = (Kafka::new(NOWHERE), RabbitMq::new("amqp://host"));
-    assert_refused(Kafka::new("host").publisher(), "`host:port").await;
+    assert_refused(&sandbox, Kafka::new("host").publisher(), "`host:port").await;
     let secured = Kafka::new(
         Endpoint::new(NOWHERE)
             .tls(Tls::new())
             .user("billing", "hush"),
     );
     assert_refused(
+        &sandbox,
         secured.publisher().set("sasl.mechanisms", "SCRAM-SHA512"),
         "SCRAM-SHA512",
     )
@@ -91,9 +103,10 @@ async fn a_wrong_setting_is_refused_before_the_broker_is_recorded() {
         ("retries", "0", "`retries`"),
         ("linger.ms", "60000", "`linger.ms`"),
     ] {
-        assert_refused(kafka.publisher().set(name, value), says).await;
+        assert_refused(&sandbox, kafka.publisher().set(name, value), says).await;
     }
     assert_refused(
+        &sandbox,
         rabbit.clone().heartbeat(Duration::ZERO).publisher(),
         "heartbeat",
     )
@@ -103,25 +116,37 @@ async fn a_wrong_setting_is_refused_before_the_broker_is_recorded() {
         ("amq.default", "default"),
         ("shop/order.viewed", "only the exchange"),
     ] {
-        assert_refused(rabbit.publisher().allow_unrouted(exchange), says).await;
+        assert_refused(&sandbox, rabbit.publisher().allow_unrouted(exchange), says).await;
     }
-    assert_refused(Nats::new("nats://host").domain("a.b").publisher(), "domain").await;
-    assert_refused(Redis::new("redis://a,redis://b").publisher(), "several").await;
+    assert_refused(
+        &sandbox,
+        Nats::new("nats://host").domain("a.b").publisher(),
+        "domain",
+    )
+    .await;
+    assert_refused(
+        &sandbox,
+        Redis::new("redis://a,redis://b").publisher(),
+        "several",
+    )
+    .await;
 
     let (zero, says) = (Duration::ZERO, "`confirm_timeout`");
-    assert_refused(kafka.publisher().confirm_timeout(zero), says).await;
-    assert_refused(rabbit.publisher().confirm_timeout(zero), says).await;
+    assert_refused(&sandbox, kafka.publisher().confirm_timeout(zero), says).await;
+    assert_refused(&sandbox, rabbit.publisher().confirm_timeout(zero), says).await;
     assert_refused(
+        &sandbox,
         Nats::new("nats://host").publisher().confirm_timeout(zero),
         says,
     )
     .await;
     assert_refused(
+        &sandbox,
         Redis::new("redis://host").publisher().confirm_timeout(zero),
         says,
     )
     .await;
-    assert_refused(sqs().publisher().confirm_timeout(zero), says).await;
+    assert_refused(&sandbox, sqs().publisher().confirm_timeout(zero), says).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use inbox_guarantees::{
-    BuilderExt as _, EventLog, OrderPlaced, Running, TestDatabase as _, bill, environment,
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase as _, bill, environment,
     eventually, nats, order, rabbitmq, redis, sqs, unique,
 };
 use inbox_runtime::__internal::Handler;
@@ -55,9 +55,12 @@ async fn charge_by_source(
 }
 
 /// Returns the problems that `build()` reports, and its log.
-async fn build(source: SourceConfig, handler: impl Handler<Db = Sqlite>) -> (Vec<String>, String) {
+async fn build(
+    sandbox: &Sandbox<Sqlite>,
+    source: SourceConfig,
+    handler: impl Handler<Db = Sqlite>,
+) -> (Vec<String>, String) {
     let (log, _guard) = EventLog::of_thread();
-    let sandbox = Sqlite::fresh(5).await;
     let source = source.redelivery_window(Duration::from_hours(1));
     let builder = sandbox.builder().source("orders", source).register(handler);
     let error = Box::pin(builder.build()).await.err();
@@ -66,7 +69,15 @@ async fn build(source: SourceConfig, handler: impl Handler<Db = Sqlite>) -> (Vec
 }
 
 async fn accepts(source: SourceConfig, handler: impl Handler<Db = Sqlite>) {
-    let (problems, log) = build(source, handler).await;
+    accepts_on(&Sqlite::fresh(5).await, source, handler).await;
+}
+
+async fn accepts_on(
+    sandbox: &Sandbox<Sqlite>,
+    source: SourceConfig,
+    handler: impl Handler<Db = Sqlite>,
+) {
+    let (problems, log) = build(sandbox, source, handler).await;
     assert_eq!(problems, [""; 0]);
     assert!(!log.contains(WARNING), "{log}");
 }
@@ -78,7 +89,8 @@ async fn refuses_handler<H: Handler<Db = Sqlite>>(
     setting: &str,
 ) {
     let source = || SourceConfig::new(source.clone());
-    let (problems, _) = build(source(), handler()).await;
+    let sandbox = Sqlite::fresh(5).await;
+    let (problems, _) = build(&sandbox, source(), handler()).await;
     assert_eq!(problems.len(), 1, "{problems:?}");
     for part in [
         "does not redeliver messages in order",
@@ -87,7 +99,7 @@ async fn refuses_handler<H: Handler<Db = Sqlite>>(
     ] {
         assert!(problems[0].contains(part), "{part}: {problems:?}");
     }
-    accepts(source().unordered(), handler()).await;
+    accepts_on(&sandbox, source().unordered(), handler()).await;
 }
 
 /// Asserts that `build()` refuses `order_by` in both modes, and accepts a handler without a key.
@@ -100,8 +112,8 @@ async fn refuses(source: impl Source + Clone, setting: &str) {
 async fn only_warns(source: impl Source + Clone, setting: &str) {
     let source = || SourceConfig::new(source.clone());
     for (problems, log) in [
-        build(source(), charge::handler()).await,
-        build(source(), charge_inline::handler()).await,
+        build(&Sqlite::fresh(5).await, source(), charge::handler()).await,
+        build(&Sqlite::fresh(5).await, source(), charge_inline::handler()).await,
     ] {
         assert_eq!(problems, [""; 0]);
         assert!(log.contains(WARNING) && log.contains(setting), "{log}");
