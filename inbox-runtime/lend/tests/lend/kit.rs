@@ -10,8 +10,21 @@ use sqlx::{PgPool, Postgres};
 
 use crate::support::{Work, connect, run, write};
 
+/// The checks that a test runs. All of them together start more than a dozen inboxes.
+#[derive(Clone, Copy)]
+enum Checks {
+    All,
+    Crashes,
+    /// The two that return notes: swallowed errors and leaked session state.
+    Statements,
+}
+
 /// Returns the notes of the checks, or the text of their panic.
-async fn check(sandbox: &Sandbox<Postgres>, work: Work) -> Result<Vec<String>, String> {
+async fn check(
+    sandbox: &Sandbox<Postgres>,
+    work: Work,
+    which: Checks,
+) -> Result<Vec<String>, String> {
     let broker = sandbox.broker.clone();
     let inbox = TestInbox::start(&sandbox.pool, move |inbox| {
         work.register(inbox.source("orders", broker.queue("orders")))
@@ -19,7 +32,21 @@ async fn check(sandbox: &Sandbox<Postgres>, work: Work) -> Result<Vec<String>, S
     .await;
     let rows = || sqlx::query_scalar("SELECT count(*) FROM ledger").fetch_one(&sandbox.pool);
     let mut checks = inbox.checks(|n| order(&format!("m-{n}")), rows);
-    let checked = AssertUnwindSafe(checks.all()).catch_unwind().await;
+    let checking = async {
+        match which {
+            Checks::All => checks.all().await,
+            Checks::Crashes => {
+                checks.crash_at_each_fail_point().await;
+                Vec::new()
+            }
+            Checks::Statements => {
+                let mut notes = checks.swallowed_errors().await;
+                notes.extend(checks.leaked_session_state().await);
+                notes
+            }
+        }
+    };
+    let checked = AssertUnwindSafe(Box::pin(checking)).catch_unwind().await;
     checked.map_err(|panic| *panic.downcast().unwrap())
 }
 
@@ -32,7 +59,9 @@ async fn a_correct_handler_passes_and_its_transactions_are_reported_as_unchecked
         drop(run(&mut *conn, "BEGIN; SELECT 1/0").await);
         run(&mut *conn, "ROLLBACK").await
     });
-    let notes = check(&Postgres::fresh(10).await, work).await.unwrap();
+    let notes = check(&Postgres::fresh(10).await, work, Checks::All)
+        .await
+        .unwrap();
     assert!(
         matches!(&notes[..], [note] if note.contains("statements in savepoints")),
         "{notes:?}"
@@ -46,7 +75,9 @@ async fn an_ignored_error_is_found() {
         drop(run(&mut conn, "UPDATE accounts SET balance = 1").await);
         write(&mut conn, &message.id).await
     });
-    let panic = check(&Postgres::fresh(10).await, work).await.unwrap_err();
+    let panic = check(&Postgres::fresh(10).await, work, Checks::Statements)
+        .await
+        .unwrap_err();
     assert!(
         panic.contains("this statement failed: UPDATE accounts"),
         "{panic}"
@@ -63,7 +94,7 @@ async fn a_write_to_the_applications_own_url_is_found() {
             write(&mut connect(&own).await?, &message.id).await
         }))
     });
-    let panic = check(&sandbox, work).await.unwrap_err();
+    let panic = check(&sandbox, work, Checks::Crashes).await.unwrap_err();
     assert!(panic.contains("whose process crashed"), "{panic}");
 }
 
@@ -75,7 +106,9 @@ async fn a_setting_that_outlives_its_connection_is_found() {
         run(&mut conn, "DO $$ BEGIN SET app.tenant = 'acme'; END $$").await?;
         write(&mut conn, &message.id).await
     });
-    let panic = check(&Postgres::fresh(10).await, work).await.unwrap_err();
+    let panic = check(&Postgres::fresh(10).await, work, Checks::Statements)
+        .await
+        .unwrap_err();
     assert!(
         panic.contains("beyond its transaction") && panic.contains("app.tenant"),
         "{panic}"
@@ -97,7 +130,9 @@ async fn a_loan_without_a_connection_is_noted() {
             .await
         })
     });
-    let notes = check(&Postgres::fresh(10).await, work).await.unwrap();
+    let notes = check(&Postgres::fresh(10).await, work, Checks::Statements)
+        .await
+        .unwrap();
     assert!(
         matches!(&notes[..], [note] if note.contains("nothing connected")),
         "{notes:?}"

@@ -214,19 +214,34 @@ on_each_database_tiered!(
         Ok(())
     }
 
+    const SWALLOWED: &str =
+        "returned Ok although this statement failed: UPDATE accounts SET balance = 7";
+
     #[tokio::test]
     async fn a_swallowed_error_is_found_with_its_statement() {
-        let (sandbox, calls) = (Db::fresh(2).await, Calls::default());
-        let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || {
-            sandbox.ledger_total().await
-        }))
-        .await;
-        assert!(
-            found.contains(
-                "returned Ok although this statement failed: UPDATE accounts SET balance = 7"
-            ),
-            "{found}"
+        let sandbox = Db::fresh(2).await;
+        let inbox =
+            TestInbox::start(&sandbox.pool, |inbox| inbox.register(swallows::handler())).await;
+        let mut checks = inbox.checks(
+            |n| order(&format!("m-{n}")),
+            async || Ok(sandbox.ledger_total().await),
         );
+        let found = panic_of(checks.swallowed_errors()).await;
+        assert!(found.contains(SWALLOWED), "{found}");
+    }
+
+    mod slow {
+        use super::*;
+
+        #[tokio::test]
+        async fn a_handler_that_swallows_an_error_passes_the_earlier_checks() {
+            let (sandbox, calls) = (Db::fresh(2).await, Calls::default());
+            let found = panic_of(check_all(&sandbox, swallows::handler, &calls, async || {
+                sandbox.ledger_total().await
+            }))
+            .await;
+            assert!(found.contains(SWALLOWED), "{found}");
+        }
     }
 
     #[inbox_handler(consumer = "billing")]
