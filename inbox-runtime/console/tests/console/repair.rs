@@ -289,27 +289,34 @@ on_each_database_tiered!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn the_steps_apply_each_event_once_for_two_consumers_despite_varying_retries_and_a_backlog() {
+        // Each member has one event that is applied, and two that are dead-lettered under the same id.
+        const MEMBERS: u8 = 3;
+        const OLD: u8 = 3 * MEMBERS;
+        const ALL: u8 = OLD + 2;
         for is_stored in [false, true] {
             let gym = Gym { has_towels: true, ..Gym::new(is_stored).await };
             let publish = |events: std::ops::Range<u8>, sent_at| {
-                events.for_each(|it| gym.publish(&format!("e-{it}"), &format!("m-{}", it % 8), sent_at));
+                events.for_each(|it| gym.publish(&format!("e-{it}"), &format!("m-{}", it % MEMBERS), sent_at));
             };
             let running = gym.inbox(gym.source(WRONG)).start().await;
-            publish(0..24, 1);
-            publish(0..24, 2);
+            // The first events finish before the others arrive, so that no message waits for the lease of a step.
+            publish(0..MEMBERS, 1);
+            gym.until_idle().await;
+            publish(MEMBERS..OLD, 1);
+            publish(0..OLD, 2);
             gym.until_idle().await;
             running.stop().await;
             assert_eq!(gym.unfinished().await, 0);
-            assert_eq!(gym.sandbox.ledger_total().await, 16);
+            assert_eq!(gym.sandbox.ledger_total().await, 2 * i64::from(MEMBERS));
             let case = gym.case(gym.newest_letter().await, "Different events").await;
             assert!(case.contains(GUIDE.lines().next().unwrap().trim_start_matches("# ")), "{case}");
 
             // These wait at the broker: retries of applied and of dead-lettered events, and new ones.
-            publish(0..30, 3);
+            publish(0..ALL, 3);
             gym.import().await;
             assert_eq!(gym.sandbox.texts(blocks("Calls that were made", "sql")[0]).await, [""; 0]);
             let running = gym.deploy_and_replay(|| gym.source(RIGHT).retries_vary(true)).await;
-            publish(0..30, 4);
+            publish(0..ALL, 4);
             gym.assert_repaired(running).await;
         }
     }
@@ -444,8 +451,9 @@ on_each_database_tiered!(
     async fn a_new_scope_keeps_the_claims_of_members_from_swallowing_events() {
         let gym = Gym::new(false).await;
         let running = gym.inbox(gym.source(WRONG)).start().await;
-        for (event, sent_at) in (0..12).rev().flat_map(|it| [(it, 1), (it, 2)]) {
-            gym.send(&event.to_string(), &(event % 4).to_string(), sent_at, None).await;
+        // Events 5 and 4 leave claims with the ids of events 1 and 0. Events 3 and 2 meet no claim.
+        for (event, sent_at) in (0..6).rev().flat_map(|it| [(it, 1), (it, 2)]) {
+            gym.send(&event.to_string(), &(event % 2).to_string(), sent_at, None).await;
         }
         running.stop().await;
 

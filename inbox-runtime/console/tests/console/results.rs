@@ -413,6 +413,7 @@ async fn a_scheduled_outbox_message_is_sent_early_only_after_a_confirmation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_selection_that_cannot_match_is_an_error() {
     let incident = Incident::<Postgres>::new().await;
+    incident.running.stop().await;
     let url = &incident.sandbox.url;
     for command in [
         "dead-letters list",
@@ -456,7 +457,6 @@ async fn a_selection_that_cannot_match_is_an_error() {
         "{}",
         page.text()
     );
-    incident.running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

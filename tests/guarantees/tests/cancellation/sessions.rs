@@ -64,6 +64,15 @@ impl Work {
         Self::Failure,
         Self::Dead,
     ];
+
+    /// Returns the number of messages that the work claims.
+    const fn messages(self) -> usize {
+        match self {
+            Self::One | Self::Failure | Self::Dead => 1,
+            Self::Ahead | Self::Duplicate => 2,
+            Self::Shared => 3,
+        }
+    }
 }
 
 const CONSUMER: &str = "billing";
@@ -316,11 +325,7 @@ on_each_database_tiered!(
                     drops += usize::from(!is_done);
                     Db::assert_clean(&bench.pool).await;
                     assert_consistent(&bench.sandbox).await;
-                    let ids = if matches!(which, Work::Dead) {
-                        &ids[..1]
-                    } else {
-                        &ids[..]
-                    };
+                    let ids = &ids[..which.messages()];
                     for id in ids {
                         again(&bench, id).await.unwrap();
                     }
