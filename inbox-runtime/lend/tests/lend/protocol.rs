@@ -1,5 +1,7 @@
 //! Messages that no driver sends.
 
+use std::ops::Range;
+
 use bytes::{Bytes, BytesMut};
 use inbox_guarantees::TestDatabase as _;
 use inbox_lend::lend;
@@ -46,10 +48,9 @@ fn any_message(random: &mut fastrand::Rng) -> Frontend {
     }
 }
 
-#[tokio::test]
-async fn no_input_makes_the_loan_panic_or_commit() {
+async fn assert_harmless(seeds: Range<u64>) {
     let sandbox = Postgres::fresh(2).await;
-    for seed in 0..500 {
+    for seed in seeds {
         let (mut random, mut input) = (fastrand::Rng::with_seed(seed), BytesMut::new());
         let mut startup = Startup::new();
         startup.parameters.insert("user".into(), "inbox".into());
@@ -72,4 +73,16 @@ async fn no_input_makes_the_loan_panic_or_commit() {
         drop(loan.await);
     }
     assert_eq!(sandbox.ledger_total().await, 0);
+}
+
+#[tokio::test]
+async fn no_input_makes_the_loan_panic_or_commit() {
+    assert_harmless(0..150).await;
+}
+
+mod slow {
+    #[tokio::test]
+    async fn no_further_input_makes_the_loan_panic_or_commit() {
+        super::assert_harmless(150..500).await;
+    }
 }

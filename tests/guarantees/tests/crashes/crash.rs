@@ -38,26 +38,32 @@ async fn another_process_finishes<Db: TestDatabase>(sandbox: &Sandbox<Db>, queue
     assert!(sandbox.dead_letters().await.is_empty());
 }
 
-async fn a_crash_at<Db: TestDatabase>(point: FailPoint) {
+async fn a_crash_on<Db: TestDatabase>(kind: QueueKind, point: FailPoint) {
     let durable = i64::from(point >= FailPoint::AfterCommit);
-    for kind in [QueueKind::Quorum, QueueKind::Classic] {
-        let sandbox = Db::fresh(5).await;
-        let queue = TestQueue::new(kind).await;
-        queue.publish(order("m-1")).await;
-        let dying = Orders {
-            die_at: Some(number(point)),
-            ..orders(&sandbox, &queue)
-        };
-        Consumer::start(PROGRAM, &dying).until_dead().await;
+    let sandbox = Db::fresh(5).await;
+    let queue = TestQueue::new(kind).await;
+    queue.publish(order("m-1")).await;
+    let dying = Orders {
+        die_at: Some(number(point)),
+        ..orders(&sandbox, &queue)
+    };
+    Consumer::start(PROGRAM, &dying).until_dead().await;
 
-        // The server needs a moment to notice that a session's client is gone.
-        eventually("the killed process's transaction ends", || async {
-            sandbox.claims("m-1").await == durable
-        })
-        .await;
-        assert_eq!(sandbox.ledger_rows("m-1").await, durable, "{kind:?}");
-        assert_eq!(sandbox.balance("acc-1").await, durable * 100, "{kind:?}");
-        another_process_finishes(&sandbox, &queue).await;
+    // The server needs a moment to notice that a session's client is gone.
+    eventually("the killed process's transaction ends", || async {
+        sandbox.claims("m-1").await == durable
+    })
+    .await;
+    assert_eq!(sandbox.ledger_rows("m-1").await, durable, "{kind:?}");
+    assert_eq!(sandbox.balance("acc-1").await, durable * 100, "{kind:?}");
+    another_process_finishes(&sandbox, &queue).await;
+}
+
+/// The kind of queue does not depend on the database, so the other combinations are in the second tier.
+async fn a_crash_at<Db: TestDatabase>(point: FailPoint) {
+    a_crash_on::<Db>(QueueKind::Quorum, point).await;
+    if <Db as sqlx::Database>::NAME == "PostgreSQL" {
+        a_crash_on::<Db>(QueueKind::Classic, point).await;
     }
 }
 
@@ -111,3 +117,21 @@ on_each_database!(
         another_process_finishes(&sandbox, &queue).await;
     }
 );
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_crash_behind_a_classic_queue_leaves_the_effect_stored_once_on_mysql() {
+        for point in FailPoint::INLINE {
+            a_crash_on::<sqlx::MySql>(QueueKind::Classic, point).await;
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_crash_behind_a_classic_queue_leaves_the_effect_stored_once_on_sqlite() {
+        for point in FailPoint::INLINE {
+            a_crash_on::<sqlx::Sqlite>(QueueKind::Classic, point).await;
+        }
+    }
+}
