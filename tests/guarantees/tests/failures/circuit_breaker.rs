@@ -14,8 +14,9 @@ use inbox_runtime::monitor::{AlertKind, Monitor};
 use inbox_runtime::{Envelope, HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 use sqlx::Sqlite;
 
-const ALL: usize = 40;
-const PREFETCH: usize = 16;
+/// Enough to open the breaker twice, and then to park more messages than the prefetch.
+const ALL: usize = 2 * THRESHOLD + PREFETCH + 1;
+const PREFETCH: usize = 4;
 const HOUR: Duration = Duration::from_hours(1);
 /// The default.
 const THRESHOLD: usize = 10;
@@ -223,7 +224,9 @@ async fn a_forgotten_migration_opens_it_until_it_is_run() {
         .sandbox
         .run("ALTER TABLE ledger RENAME TO old")
         .await;
-    let running = deploys.builder(charge::handler()).start().await;
+    // Messages that wait for a retry must not fill the prefetch before the breaker opens.
+    let builder = deploys.builder(charge::handler());
+    let running = builder.prefetch(THRESHOLD + 6).start().await;
     let monitor = running.monitor();
     until_open(&monitor).await;
     deploys

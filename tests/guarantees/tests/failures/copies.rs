@@ -5,7 +5,7 @@ use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
-use inbox_runtime::admin::{AdminError, Filter, RecordKind};
+use inbox_runtime::admin::{Admin, AdminError, Filter, Operator, RecordKind};
 use inbox_runtime::config::Retention;
 use inbox_runtime::handler::{FailedMessage, HandlerFn};
 use inbox_runtime::{
@@ -60,16 +60,15 @@ async fn until_idle<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
 }
 
 /// Returns the id of the latest open dead letter.
-async fn letter<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
-    let letters = sandbox.admin().await.dead_letters();
+async fn letter<Db: TestDatabase>(admin: &Admin<Db, Operator>) -> i64 {
+    let letters = admin.dead_letters();
     let page = letters.list(&Filter::new()).await;
     page.unwrap().entries[0].id.into()
 }
 
-async fn discard<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> i64 {
-    let id = letter(sandbox).await;
-    let letters = sandbox.admin().await.dead_letters();
-    letters.discard(id).await.unwrap();
+async fn discard<Db: TestDatabase>(admin: &Admin<Db, Operator>) -> i64 {
+    let id = letter(admin).await;
+    admin.dead_letters().discard(id).await.unwrap();
     id
 }
 
@@ -149,17 +148,19 @@ on_each_database!(
                 .await;
             deliver_each(&sandbox, dead.map(order)).await;
             running.stop().await;
-            discard(&sandbox).await;
+            discard(&admin).await;
             admin
                 .dead_letters()
-                .replay(letter(&sandbox).await)
+                .replay(letter(&admin).await)
                 .await
                 .unwrap();
             let waiting = sandbox.number("SELECT id FROM inbox_messages").await;
             admin.messages().dead_letter(waiting).await.unwrap();
 
-            let new = Vec::from_iter((0..24).map(|n| format!("m-{n}")));
-            for (before, dead) in new.chunks(8).zip(dead) {
+            // Each copy follows a commit or, if messages share transactions, is in the middle of a group.
+            let gap: usize = if sharing == 1 { 2 } else { 8 };
+            let new = Vec::from_iter((0..gap * dead.len()).map(|n| format!("m-{n}")));
+            for (before, dead) in new.chunks(gap).zip(dead) {
                 for id in before.iter().map(String::as_str).chain([dead]) {
                     sandbox.publish(order(id));
                 }
@@ -188,7 +189,7 @@ on_each_database!(
                 .await;
             let monitor = running.monitor();
             deliver_each(&sandbox, [order("m-1")]).await;
-            let id = discard(&sandbox).await;
+            let id = discard(&admin).await;
             sandbox.broker.publish_redelivered("orders", order("m-1"));
             deliver_each(&sandbox, [order("m-1")]).await;
             assert_eq!(sandbox.ledger().await, ["refund"]);
@@ -225,13 +226,14 @@ on_each_database!(
             running.stop().await;
         };
         receive().await;
-        let (admin, id) = (sandbox.admin().await, letter(&sandbox).await);
+        let admin = sandbox.admin().await;
+        let id = letter(&admin).await;
         let letters = admin.dead_letters();
         letters.replay(id).await.unwrap();
         // The replay has a backlog ahead of it, so the copy comes first.
         age(&sandbox, "inbox_messages", "next_attempt_at", -1).await;
         receive().await;
-        assert_eq!(letter(&sandbox).await, id);
+        assert_eq!(letter(&admin).await, id);
 
         let replay = admin.messages().waiting(&Filter::new()).await.unwrap()[0].id;
         for refused in [letters.discard(id).await, letters.forget(id).await] {
@@ -263,7 +265,7 @@ on_each_database!(
                 .await;
             for id in ["m-1", "erased"] {
                 deliver_each(&sandbox, [order(id)]).await;
-                discard(&sandbox).await;
+                discard(&admin).await;
             }
             admin
                 .erase(&Filter::new().all_consumers().message_ids(["erased"]))
@@ -299,7 +301,7 @@ on_each_database!(
         sandbox
             .run("UPDATE inbox_messages SET status = 'pending' WHERE status = 'stopped'")
             .await;
-        discard(&sandbox).await;
+        discard(&sandbox.admin().await).await;
         let running = failing_once(&sandbox, stored::handler(), &[]).start().await;
         until_idle(&sandbox).await;
         running.stop().await;
@@ -370,7 +372,7 @@ on_each_database!(
         let messages = [order("m-1"), order("m-2").message_type("Unknown")];
         deliver_each(&sandbox, messages.clone()).await;
         for _ in &messages {
-            discard(&sandbox).await;
+            discard(&admin).await;
         }
         for (days, expected) in [(14, (0, 0)), (16, (1, 1))] {
             age(&sandbox, "inbox_dead_letters", "discarded_at", days).await;

@@ -230,7 +230,7 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn many_consecutive_failures_suspend_dead_lettering_until_a_message_succeeds() {
         let mut script = Script::default();
-        let ids: Vec<String> = (0..28).map(|n| format!("bad-{n}")).collect();
+        let ids: Vec<String> = (0..8).map(|n| format!("bad-{n}")).collect();
         for id in &ids {
             script = script.always(id, [Step::Fail("the dependency is down")]);
         }
@@ -240,15 +240,15 @@ on_each_database_tiered!(
             .max_delay(Duration::from_millis(100));
         let stage = Stage::start(&sandbox.pool, script, charge::handler(), |builder| {
             builder.retry(retry).circuit_breaker(
-                inbox_runtime::config::CircuitBreaker::default().failure_threshold(25),
+                inbox_runtime::config::CircuitBreaker::default().failure_threshold(5),
             )
         })
         .await;
         for id in &ids {
             stage.publish(id);
         }
-        eventually("25 dead letters and three probes", || async {
-            sandbox.dead_letters().await.len() == 25
+        eventually("five dead letters and three probes", || async {
+            sandbox.dead_letters().await.len() == 5
                 && ids
                     .iter()
                     .filter(|id| stage.script.runs(id) > *runs(3).end())
@@ -256,11 +256,11 @@ on_each_database_tiered!(
                     == 3
         })
         .await;
-        assert_eq!(sandbox.dead_letters().await.len(), 25);
+        assert_eq!(sandbox.dead_letters().await.len(), 5);
         // A success closes the circuit breaker.
         stage.deliver("good").await;
         eventually("the parked probes are dead letters", || async {
-            sandbox.dead_letters().await.len() == 28
+            sandbox.dead_letters().await.len() == 8
         })
         .await;
         assert_eq!(sandbox.ledger_total().await, 1);

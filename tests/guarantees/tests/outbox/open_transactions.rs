@@ -4,9 +4,10 @@
 //! transaction. Whether they scan depends on the share of the rows that a statement needs, so the waves vary in size.
 
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_server, order,
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_server_tiered,
+    order,
 };
-use inbox_runtime::admin::{Filter, RerunRequest};
+use inbox_runtime::admin::{Admin, Filter, Operator, RerunRequest};
 use inbox_runtime::config::Retention;
 use inbox_runtime::handler::FailedMessage;
 use inbox_runtime::outbox::Publish as _;
@@ -16,7 +17,14 @@ use tokio::sync::watch;
 
 use crate::post::Post;
 
-const WAVES: [usize; 6] = [2, 3, 12, 1, 30, 5];
+/// Returns the number of messages in each wave.
+fn waves<Db: sqlx::Database>() -> &'static [usize] {
+    match Db::NAME {
+        // PostgreSQL locks only the rows that match, whether or not it scans.
+        "PostgreSQL" => &[3, 2],
+        _ => &[2, 3, 12, 1, 30, 5],
+    }
+}
 
 /// The id of the message whose transaction stays open.
 const SLOW: &str = "slow";
@@ -61,12 +69,27 @@ async fn update<Db: TestDatabase>(sandbox: &Sandbox<Db>, table: &str, change: &s
 }
 
 /// Lets the finished rows of a wave expire, and purges them. That leaves the tables nearly empty again.
-async fn purge<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) {
+///
+/// Only `consumer` has claims of these `ids`.
+async fn purge<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    admin: &Admin<Db, Operator>,
+    consumer: &str,
+    ids: &[String],
+) {
     // A late ack can still lock a finished row, which the purge then skips, or advance its key again, which sets `done_at`.
-    eventually("the purge has left nothing", || try_purge(sandbox, ids)).await;
+    eventually("the purge has left nothing", || {
+        try_purge(sandbox, admin, consumer, ids)
+    })
+    .await;
 }
 
-async fn try_purge<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) -> bool {
+async fn try_purge<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    admin: &Admin<Db, Operator>,
+    consumer: &str,
+    ids: &[String],
+) -> bool {
     let long_ago = Db::in_seconds(-100 * 24 * 3600);
     let done = "status = 'done' AND message_id <> 'slow'";
     let unadvanced = format!("inbox_messages WHERE {done} AND done_at IS NULL");
@@ -78,15 +101,12 @@ async fn try_purge<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) -> b
     let expired = format!("status = 'replayed', replayed_at = {long_ago}");
     update(sandbox, "inbox_dead_letters", &expired, "status = 'open'").await;
     for id in ids {
-        for consumer in ["billing", "books"] {
-            let claim = format!("message_id = '{id}' AND consumer_name = '{consumer}'");
-            let update = format!(
-                "UPDATE inbox_processed_messages SET received_at = {long_ago} WHERE {claim}"
-            );
-            sandbox.run(&update).await;
-        }
+        let claim = format!("message_id = '{id}' AND consumer_name = '{consumer}'");
+        let update =
+            format!("UPDATE inbox_processed_messages SET received_at = {long_ago} WHERE {claim}");
+        sandbox.run(&update).await;
     }
-    let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+    let all = Filter::new().all_consumers();
     admin.purge(&all, drop).await.unwrap();
     for left in [
         "inbox_messages WHERE message_id <> 'slow'",
@@ -102,7 +122,8 @@ async fn try_purge<Db: TestDatabase>(sandbox: &Sandbox<Db>, ids: &[String]) -> b
     true
 }
 
-on_each_server!(
+// The test with snapshot isolation runs the same waves on MariaDB and MySQL in the first tier.
+on_each_server_tiered!(
     #[inbox_handler(
         consumer = "billing",
         from = "orders",
@@ -221,9 +242,10 @@ on_each_server!(
         let [charged_before, charged_after] = start(slow, sandbox, &gate).await;
         let mut open = sandbox.pool.begin().await.unwrap();
         open.publish_bytes("shop", "slow-sent").await.unwrap();
+        let admin = sandbox.admin().await;
 
         let (mut sent, mut charged) = (Vec::new(), Vec::from_iter(charged_before));
-        for (wave, size) in WAVES.into_iter().enumerate() {
+        for (wave, size) in waves::<Db>().iter().copied().enumerate() {
             let ids = Vec::from_iter((0..size).map(|number| format!("m-{wave}-{number}")));
             let mut tx = sandbox.pool.begin().await.unwrap();
             for id in &ids {
@@ -233,7 +255,7 @@ on_each_server!(
             tx.commit().await.unwrap();
             charged.extend_from_slice(&ids);
             sandbox.until_count(charged.len() as i64, "ledger").await;
-            purge(sandbox, &ids).await;
+            purge(sandbox, &admin, "books", &ids).await;
 
             let mut tx = sandbox.pool.begin().await.unwrap();
             for id in &ids {
@@ -254,7 +276,7 @@ on_each_server!(
             sandbox
                 .until_count(size as i64, "inbox_dead_letters WHERE status = 'open'")
                 .await;
-            purge(sandbox, &ids).await;
+            purge(sandbox, &admin, "billing", &ids).await;
         }
 
         open.commit().await.unwrap();
@@ -284,10 +306,11 @@ on_each_server!(
 async fn mysql_with_snapshot_isolation_finishes_too_and_the_pool_keeps_that_setting() {
     const TURN_ON: &str = "SET autocommit = 1 /*M! , innodb_snapshot_isolation = ON */";
     const IS_ON: &str = "SELECT 1 FROM DUAL WHERE TRUE /*M! AND @@innodb_snapshot_isolation */";
-    let is_mariadb = MySql::fresh(1).await.is_mariadb().await;
-    let of_mariadb = is_mariadb.then_some(Slow::HookAtRepeatableRead);
-    for slow in of_mariadb.into_iter().chain(Slow::ALL) {
+    for slow in Slow::ALL.into_iter().chain([Slow::HookAtRepeatableRead]) {
         let mut sandbox = MySql::fresh(16).await;
+        if matches!(slow, Slow::HookAtRepeatableRead) && !sandbox.is_mariadb().await {
+            continue;
+        }
         let options = sandbox.pool.options().clone().after_connect(|conn, _| {
             Box::pin(async move { sqlx::raw_sql(TURN_ON).execute(conn).await.map(drop) })
         });

@@ -95,8 +95,8 @@ on_each_database!(
         let mut tx = producer.sandbox.pool.begin().await.unwrap();
         tx.publish("events", "rolled back").await.unwrap();
         tx.rollback().await.unwrap();
-        // Large payloads are read separately, and these do not fit into one round.
-        let payloads = [0, 1, 6 << 20, 40_000, 6 << 20, 6 << 20, 6 << 20, 2].map(|bytes| {
+        // Payloads above 16 KiB are read separately, up to 16 MiB in a round. The last of them must wait for the next.
+        let payloads = [0, 1, 6 << 20, 40_000, 6 << 20, 4 << 20, 40_000, 2].map(|bytes| {
             let mut payload = vec![fastrand::u8(..); bytes];
             fastrand::fill(&mut payload[..bytes.min(1000)]);
             payload

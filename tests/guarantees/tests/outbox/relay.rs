@@ -457,16 +457,19 @@ async fn a_key_continues_when_a_second_relay_on_sqlite_queued_an_already_sent_me
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_key_that_fills_a_round_yields_to_other_keys() {
+    // A round reads 1,024 rows, so a relay that does not yield sends 250 of these before it finds `x`. One that yields
+    // sends about 20 in each of three rounds.
+    const BACKLOG: usize = 1024 + 250;
     let producer = Producer::<Sqlite>::new().await;
     producer
         .post
         .fail(|name| name.starts_with('k').then_some(Fault::Slow));
     producer
-        .publish(&[names(1, 1900), vec!["x".to_owned()]].concat())
+        .publish(&[names(1, BACKLOG), vec!["x".to_owned()]].concat())
         .await;
     let running = producer.relay().start().await;
     producer.post.until_tried("x", 1).await;
-    assert_eq!(producer.post.tries("k0-500"), 0);
+    assert_eq!(producer.post.tries("k0-200"), 0);
     producer.post.recover();
     running.stop().await;
 }

@@ -134,7 +134,7 @@ on_each_database!(
     }
 
     /// Sends the copy while the replay waits for the rows that `lock` updates. SQLite only starts both together.
-    async fn race_a_waiting_replay(lock: &'static str) {
+    pub(super) async fn race_a_waiting_replay(lock: &'static str) {
         let mut replaced = Vec::new();
         for (name, route) in routes::<Db>() {
             let (fleet, ids) = (Fleet::<Db>::on(Db::fresh(6).await), ["a-1".to_owned()]);
@@ -161,11 +161,6 @@ on_each_database!(
         race_a_waiting_replay("UPDATE inbox_dead_letters SET replays = replays").await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_copy_looks_again_after_a_replay_that_has_decided() {
-        race_a_waiting_replay("UPDATE inbox_attempts SET attempts = attempts").await;
-    }
-
     mod slow {
         use super::*;
 
@@ -190,3 +185,16 @@ on_each_database!(
         }
     }
 );
+
+/// Stops a replay after it has decided. SQLite has one lock for all tables, so a replay cannot be stopped there.
+const LOCK_ATTEMPTS: &str = "UPDATE inbox_attempts SET attempts = attempts";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_looks_again_after_a_replay_that_has_decided_on_postgres() {
+    postgres::race_a_waiting_replay(LOCK_ATTEMPTS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_looks_again_after_a_replay_that_has_decided_on_mysql() {
+    mysql::race_a_waiting_replay(LOCK_ATTEMPTS).await;
+}

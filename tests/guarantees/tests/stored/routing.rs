@@ -114,13 +114,15 @@ on_each_database_tiered!(
                 .receiving(fleet.with_handlers(&specs))
                 .source("it's $1", refunds)
         };
-        let store = async |queue, id| {
+        let store = async |id| {
             let running = newer().start().await;
-            fleet
-                .sandbox
-                .broker
-                .publish(queue, message(id).header("due", "2100-01-01T00:00:00Z"));
-            fleet.sandbox.until_acked().await;
+            for queue in ["refunds", "orders"] {
+                fleet
+                    .sandbox
+                    .broker
+                    .publish(queue, message(id).header("due", "2100-01-01T00:00:00Z"));
+                fleet.sandbox.until_acked().await;
+            }
             running.stop().await;
         };
         let older = [
@@ -129,8 +131,7 @@ on_each_database_tiered!(
             fleet.worker(STORED),
         ];
         for (older, id) in older.into_iter().zip(["a-1", "b-1", "c-1"]) {
-            store("refunds", id).await;
-            store("orders", id).await;
+            store(id).await;
             fleet.make_overdue().await;
             fleet.run_until_left(older, 1).await;
             fleet.run_until_left(newer(), 0).await;

@@ -122,14 +122,17 @@ async fn a_duplicate_under_backlog_costs_one_round_trip() {
 async fn duplicates_anywhere_in_a_group_are_skipped_and_a_few_cost_few_round_trips() {
     let (mut random, all) = (fastrand::Rng::with_seed(1), ids(400));
     let handler = || charge::handler().messages_per_transaction(64);
-    for one_in in [1, 2, 5, 100] {
+    // Frequent duplicates need only two full groups and the start of a third. Rare ones need more messages.
+    for (one_in, count) in [(1, 130), (2, 130), (5, 130), (100, all.len())] {
         let sandbox = MySql::fresh(2).await;
-        let known = Vec::from_iter(all.iter().filter(|_| random.u8(..one_in) == 0).cloned());
+        let mut known = Vec::from_iter(all.iter().filter(|_| random.u8(..one_in) == 0).cloned());
+        let all = &all[..count];
+        known.retain(|id| all.contains(id));
         assert!(!known.is_empty());
         requests(&sandbox, handler(), &known).await;
-        let requests = requests(&sandbox, handler(), &all).await;
+        let requests = requests(&sandbox, handler(), all).await;
 
-        sandbox.assert_stored_exactly(all.clone()).await;
+        sandbox.assert_stored_exactly(all.to_vec()).await;
         assert_eq!(sandbox.count("inbox_dead_letters").await, 0);
         if one_in == 100 {
             let retried = requests
