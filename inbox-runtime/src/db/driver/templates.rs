@@ -1,5 +1,7 @@
 //! Loads the statements in the crate's `sql` folder, whose README describes the format.
 
+use std::collections::HashMap;
+
 use super::table_names::TableNames;
 
 /// Concatenates the SQL files of one database.
@@ -55,7 +57,8 @@ templates! {
 
 /// The statements of one database, and the values of the placeholders that are known at startup.
 pub(in crate::db) struct SqlFiles<'a> {
-    texts: Vec<&'static str>,
+    /// The lines of each statement, by its name.
+    sections: HashMap<&'static str, &'static str>,
     values: Vec<(&'a str, &'a str)>,
 }
 
@@ -72,15 +75,17 @@ impl<'a> SqlFiles<'a> {
             ("relay", &*tables.relay),
             ("steps", &*tables.steps),
         ];
-        Self {
-            texts: vec![text],
-            values,
-        }
+        let sections = HashMap::new();
+        Self { sections, values }.extended(text)
     }
 
     /// Adds statements, which replace those with the same name.
     pub(in crate::db) fn extended(mut self, text: &'static str) -> Self {
-        self.texts.insert(0, text);
+        self.sections
+            .extend(text.split("-- name: ").filter_map(|section| {
+                let (heading, body) = section.split_once('\n')?;
+                Some((heading.trim_end(), body))
+            }));
         self
     }
 
@@ -92,11 +97,7 @@ impl<'a> SqlFiles<'a> {
 
     /// Returns the statement with this name, on one line and without comments.
     pub(in crate::db) fn template(&self, name: &str) -> sqlx::Result<Template> {
-        let mut sections = self.texts.iter().flat_map(|text| text.split("-- name: "));
-        let section = sections.find_map(|section| {
-            let (heading, body) = section.split_once('\n')?;
-            (heading.trim_end() == name).then_some(body)
-        });
+        let section = self.sections.get(name);
         let missing = || sqlx::Error::Protocol(format!("no SQL file has a statement named {name}"));
         let mut sql = String::new();
         for line in section.ok_or_else(missing)?.lines().map(str::trim) {
@@ -174,12 +175,12 @@ mod tests {
 
     #[test]
     fn comments_are_dropped_and_values_are_not_searched_for_placeholders() {
+        let text = "-- name: one_more\nSELECT 2;\n-- name: one\n-- Not {sent}.\nSELECT '{10}', f(\n    {a}, {b}\n)\nFROM {table};\n\n-- Next file.\n";
         let files = SqlFiles {
-            texts: vec![
-                "-- name: one_more\nSELECT 2;\n-- name: one\n-- Not {sent}.\nSELECT '{10}', f(\n    {a}, {b}\n)\nFROM {table};\n\n-- Next file.\n",
-            ],
+            sections: HashMap::new(),
             values: vec![("table", "\"{a} -- x\"")],
         };
+        let files = files.extended(text);
         assert_eq!(
             files
                 .template("one")

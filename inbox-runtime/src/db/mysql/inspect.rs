@@ -94,7 +94,7 @@ async fn due_index_hint(
 ) -> sqlx::Result<Option<String>> {
     const COLUMNS: [&str; 4] = ["status", "consumer_name", "is_retry", "next_attempt_at"];
     let name = tables.name(TableKind::Messages);
-    let Some(Ok(table)) = MySql::describe(conn, database, name).await? else {
+    let Some(Ok(table)) = MySql::describe(conn, database, &[name]).await?.remove(name) else {
         return Ok(None);
     };
     let qualified = [database, name].map(MySql::quoted).join(".");

@@ -58,9 +58,8 @@ async fn migrate_locked(
     // The table of claims is created first, so an interrupted migration cannot have left the others without it.
     let [claims, consumers] =
         [TableKind::Processed, TableKind::Consumers].map(|it| tables.name(it));
-    if MySql::describe(conn, database, consumers).await?.is_some()
-        && MySql::describe(conn, database, claims).await?.is_none()
-    {
+    let existing = MySql::describe(conn, database, &[consumers, claims]).await?;
+    if existing.contains_key(consumers) && !existing.contains_key(claims) {
         let table = claims.to_owned();
         return Err(MigrationError::NoClaimsTable { table });
     }

@@ -9,7 +9,7 @@ use sqlx::{MySql, MySqlConnection};
 use super::dialect::literal;
 use super::errors::number;
 use crate::db::driver::query::{Query, all_rows, is_held_up, run};
-use crate::db::startup::schema::{Catalog, Column, Content, Index, Table};
+use crate::db::startup::schema::{Catalog, Column, Content, Described, Index, Table};
 
 const ER_TABLEACCESS_DENIED: u16 = 1142;
 
@@ -38,31 +38,14 @@ impl Catalog for MySql {
     async fn describe(
         conn: &mut MySqlConnection,
         schema: &str,
-        name: &str,
-    ) -> sqlx::Result<Option<Result<Table, String>>> {
-        let select = |text: &str| Query::<Self>::new(text).text(schema).text(name);
-        let Some(table) = select(TABLE).optional(conn).await? else {
-            return Ok(None);
-        };
-        match table.text("kind")?.as_str() {
-            "base table" => {}
-            "view" => return Ok(Some(Err("a view".to_owned()))),
-            other => return Ok(Some(Err(other.to_owned()))),
+        names: &[&str],
+    ) -> sqlx::Result<Described> {
+        let mut described = Described::new();
+        for &name in names {
+            let table = describe_table(conn, schema, name).await?;
+            described.extend(table.map(|table| (name.to_owned(), table)));
         }
-        let engine = table.text("engine")?;
-        let wrong_engine = (engine != "InnoDB").then(|| {
-            format!("has the engine {engine}, but the inbox needs InnoDB's transactions; run `ALTER TABLE {name} \
-             ENGINE = InnoDB`")
-        });
-        let columns = select(COLUMNS).all(conn).await?;
-        let indexes = select(INDEXES).integer(MAX_ID_BYTES).all(conn).await?;
-        Ok(Some(Ok(Table {
-            columns: columns.iter().map(Column::read).collect::<Result<_, _>>()?,
-            indexes: Index::read_all(&indexes)?,
-            cascades: table.flag("cascades")?,
-            denied: denied(conn, &[schema, name].map(Self::quoted).join(".")).await?,
-            flaws: Vec::from_iter(wrong_engine),
-        })))
+        Ok(described)
     }
 
     fn holds(column: &Column, content: Content) -> bool {
@@ -99,6 +82,37 @@ impl Catalog for MySql {
     fn is_now(default: &str) -> bool {
         default.trim_matches(|c: char| c.is_ascii_digit() || "()".contains(c)) == "utc_timestamp"
     }
+}
+
+/// The information schema opens only the table that a query names with `=`, so each table has its own queries.
+async fn describe_table(
+    conn: &mut MySqlConnection,
+    schema: &str,
+    name: &str,
+) -> sqlx::Result<Option<Result<Table, String>>> {
+    let select = |text: &str| Query::<MySql>::new(text).text(schema).text(name);
+    let Some(table) = select(TABLE).optional(conn).await? else {
+        return Ok(None);
+    };
+    match table.text("kind")?.as_str() {
+        "base table" => {}
+        "view" => return Ok(Some(Err("a view".to_owned()))),
+        other => return Ok(Some(Err(other.to_owned()))),
+    }
+    let engine = table.text("engine")?;
+    let wrong_engine = (engine != "InnoDB").then(|| {
+        format!("has the engine {engine}, but the inbox needs InnoDB's transactions; run `ALTER TABLE {name} \
+         ENGINE = InnoDB`")
+    });
+    let columns = select(COLUMNS).all(conn).await?;
+    let indexes = select(INDEXES).integer(MAX_ID_BYTES).all(conn).await?;
+    Ok(Some(Ok(Table {
+        columns: columns.iter().map(Column::read).collect::<Result<_, _>>()?,
+        indexes: Index::read_all(&indexes)?,
+        cascades: table.flag("cascades")?,
+        denied: denied(conn, &[schema, name].map(MySql::quoted).join(".")).await?,
+        flaws: Vec::from_iter(wrong_engine),
+    })))
 }
 
 /// Returns the quoted names of the indexes that meet a `condition` of `SHOW INDEX`, and that a hint may name.

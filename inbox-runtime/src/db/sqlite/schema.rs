@@ -3,8 +3,9 @@
 use inbox_core::__internal::Backend as _;
 use sqlx::{Sqlite, SqliteConnection};
 
+use crate::db::driver::dialect::list;
 use crate::db::driver::query::{Query, one_row};
-use crate::db::startup::schema::{Catalog, Column, Content, Index, Table};
+use crate::db::startup::schema::{Catalog, Column, Content, Described, Index, Table};
 
 const TABLE: &str = "
     SELECT CASE WHEN type = 'view' THEN 'a view' WHEN rootpage = 0 THEN 'virtual' END AS kind,
@@ -33,34 +34,14 @@ impl Catalog for Sqlite {
     async fn describe(
         conn: &mut SqliteConnection,
         schema: &str,
-        name: &str,
-    ) -> sqlx::Result<Option<Result<Table, String>>> {
-        let select = |text: &str| Query::<Self>::new(text).text(name).text(schema);
-        let Some(row) = select(TABLE).optional(conn).await? else {
-            return Ok(None);
-        };
-        if let Some(kind) = row.optional_text("kind")? {
-            return Ok(Some(Err(kind)));
+        names: &[&str],
+    ) -> sqlx::Result<Described> {
+        let mut described = Described::new();
+        for &name in names {
+            let table = describe_table(conn, schema, name).await?;
+            described.extend(table.map(|table| (name.to_owned(), table)));
         }
-        let mut table = Table {
-            indexes: Index::read_all(&select(INDEXES).all(conn).await?)?,
-            cascades: row.flag("cascades")?,
-            ..Table::default()
-        };
-        for row in select(COLUMNS).all(conn).await? {
-            let mut column = Column::read(&row)?;
-            column.loose_collation = loose_collation(conn, name, &column.name).await?;
-            if let Some(collation) = &column.loose_collation {
-                // An index that only inherits its column's collation is not a second problem.
-                let inherited = format!("{} COLLATE {collation}", column.name);
-                let parts = table.indexes.iter_mut().flat_map(|index| &mut index.parts);
-                for part in parts.filter(|part| **part == inherited) {
-                    part.clone_from(&column.name);
-                }
-            }
-            table.columns.push(column);
-        }
-        Ok(Some(Ok(table)))
+        Ok(described)
     }
 
     /// Follows the affinity rules: <https://www.sqlite.org/datatype3.html#determination_of_column_affinity>.
@@ -98,22 +79,52 @@ impl Catalog for Sqlite {
     }
 }
 
-/// No pragma reports a column's collation, but a UNION compares with the collation of its first SELECT.
-async fn loose_collation(
+async fn describe_table(
     conn: &mut SqliteConnection,
-    table: &str,
-    column: &str,
-) -> sqlx::Result<Option<String>> {
-    let (table, column) = (Sqlite::quoted(table), Sqlite::quoted(column));
-    let equals = |other: &str| {
-        format!(
-            "(SELECT count(*) = 1 FROM (SELECT {column} FROM main.{table} WHERE 0 UNION SELECT 'a' UNION SELECT '{other}'))"
-        )
+    schema: &str,
+    name: &str,
+) -> sqlx::Result<Option<Result<Table, String>>> {
+    let select = |text: &str| Query::<Sqlite>::new(text).text(name).text(schema);
+    let Some(row) = select(TABLE).optional(conn).await? else {
+        return Ok(None);
     };
-    let select = format!(
-        "SELECT CASE WHEN {} THEN 'NOCASE' WHEN {} THEN 'RTRIM' END",
-        equals("A"),
-        equals("a ")
-    );
-    one_row::<Sqlite>(conn, select).await?.optional_text(0)
+    if let Some(kind) = row.optional_text("kind")? {
+        return Ok(Some(Err(kind)));
+    }
+    let mut table = Table {
+        indexes: Index::read_all(&select(INDEXES).all(conn).await?)?,
+        cascades: row.flag("cascades")?,
+        ..Table::default()
+    };
+    let columns = select(COLUMNS).all(conn).await?;
+    table.columns = columns.iter().map(Column::read).collect::<Result<_, _>>()?;
+    let collations = one_row::<Sqlite>(conn, select_collations(name, &table.columns)).await?;
+    for (position, column) in table.columns.iter_mut().enumerate() {
+        column.loose_collation = collations.optional_text(position)?;
+        if let Some(collation) = &column.loose_collation {
+            // An index that only inherits its column's collation is not a second problem.
+            let inherited = format!("{} COLLATE {collation}", column.name);
+            let parts = table.indexes.iter_mut().flat_map(|index| &mut index.parts);
+            for part in parts.filter(|part| **part == inherited) {
+                part.clone_from(&column.name);
+            }
+        }
+    }
+    Ok(Some(Ok(table)))
+}
+
+/// Returns a SELECT of one row, with each column's collation if that treats different strings as equal.
+///
+/// No pragma reports a collation, but the columns of a UNION have those of its first SELECT.
+fn select_collations(table: &str, columns: &[Column]) -> String {
+    let quoted = |column: &Column| Sqlite::quoted(&column.name);
+    let collations = list(columns.iter().map(quoted), |column| {
+        format!("CASE WHEN {column} = 'A' THEN 'NOCASE' WHEN {column} = 'a ' THEN 'RTRIM' END")
+    });
+    format!(
+        "SELECT {collations} FROM (SELECT {} FROM main.{} WHERE 0 UNION SELECT {})",
+        list(columns, quoted),
+        Sqlite::quoted(table),
+        list(columns, |_| "'a'".to_owned())
+    )
 }

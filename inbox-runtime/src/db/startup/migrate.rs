@@ -130,7 +130,7 @@ pub(in crate::db) async fn pending<Db: Catalog>(
     let mut all =
         Vec::from_iter((1_i64..).zip(migrations::<Db>(&files, tables).map(|(_, sql)| sql)));
     let [ledger, claims] = [TableKind::Migrations, TableKind::Processed].map(|it| tables.name(it));
-    if Db::describe(conn, schema, ledger).await?.is_none() {
+    if Db::describe(conn, schema, &[ledger]).await?.is_empty() {
         return Ok(all);
     }
     let table = Db::quoted_table(tables, TableKind::Migrations);
@@ -146,7 +146,7 @@ pub(in crate::db) async fn pending<Db: Catalog>(
     }
     // The first migration creates its own table last, so only the rows are missing, as after a schema-only dump. The
     // namespace is left to `build()`, which warns that it differs from that of the original.
-    if applied.is_empty() && Db::describe(conn, schema, claims).await?.is_some() {
+    if applied.is_empty() && !Db::describe(conn, schema, &[claims]).await?.is_empty() {
         all[0].1 = format!("INSERT INTO {table} (version, min_version) VALUES (1, 1)");
     }
     all.retain(|(version, _)| !applied.contains(version));

@@ -1,17 +1,22 @@
 //! A table's actual shape, read from the database's catalog.
 
+use std::collections::HashMap;
+
 use super::expected::Content;
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::Row;
 
+/// Tables by name. An object that is not a plain table is an `Err` with its kind, such as "a view".
+pub(crate) type Described = HashMap<String, Result<Table, String>>;
+
 /// Reads a database's catalog, and knows which values its types can store.
 pub(crate) trait Catalog: Dialect {
-    /// Returns `None` if the name does not exist, and `Err` with its kind ("a view") if it is not a plain table.
+    /// Describes those of the names that exist.
     fn describe(
         conn: &mut Self::Connection,
         schema: &str,
-        name: &str,
-    ) -> impl Future<Output = sqlx::Result<Option<Result<Table, String>>>> + Send;
+        names: &[&str],
+    ) -> impl Future<Output = sqlx::Result<Described>> + Send;
 
     /// Returns the schemas other than `schema` that have a table with one of these names. Only PostgreSQL looks.
     fn other_schemas(

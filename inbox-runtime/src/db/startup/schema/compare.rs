@@ -17,10 +17,13 @@ pub(crate) async fn check_tables<Db: Catalog>(
     has_distributed_claims: bool,
 ) -> sqlx::Result<Vec<Finding>> {
     let (mut findings, mut missing) = (Vec::new(), Vec::new());
-    for expected in expected_tables(tables) {
+    let all_expected = expected_tables(tables);
+    let names = all_expected.each_ref().map(|expected| expected.name);
+    let mut actual = Db::describe(conn, schema, &names).await?;
+    for expected in all_expected {
         let earlier = findings.len();
         let sentence = |end: String| format!("the table {:?} {end}", expected.name);
-        let problems = match Db::describe(conn, schema, expected.name).await? {
+        let problems = match actual.remove(expected.name) {
             None => {
                 missing.push(expected.name);
                 continue;

@@ -4,7 +4,7 @@ mod actual;
 mod compare;
 mod expected;
 
-pub(in crate::db) use actual::{Catalog, Column, Index, Table};
+pub(in crate::db) use actual::{Catalog, Column, Described, Index, Table};
 pub(super) use compare::advise_on_other_schemas;
 pub(in crate::db) use compare::check_tables;
 pub(in crate::db) use expected::Content;
