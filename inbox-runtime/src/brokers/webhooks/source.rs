@@ -127,7 +127,8 @@ impl Webhook {
 
     /// Sets the maximum body size in bytes. Larger requests get a 413 response.
     ///
-    /// Defaults to [the scheme's limit](Scheme::max_body), which is 25 MiB for GitHub and 1 MiB for the others.
+    /// Defaults to [the scheme's limit](Scheme::max_body), which is 25 MiB for GitHub, 8 MiB for Shopify and 1 MiB for
+    /// the others.
     ///
     /// The limit applies both before and after decompression. To read larger compressed bodies, also raise the source's
     /// [`max_decompressed_size`](crate::SourceConfig::max_decompressed_size).
