@@ -1,7 +1,7 @@
 //! Waiting for a condition, with a deadline.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use inbox_runtime::adapter::Disposition;
 use inbox_runtime::brokers::memory::MemoryBroker;
@@ -11,12 +11,20 @@ use tokio::task::block_in_place;
 /// How long a test waits for an expected event.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 
+/// The range of the delay between two checks of a condition.
+const MIN_DELAY: Duration = Duration::from_millis(20);
+const MAX_DELAY: Duration = Duration::from_millis(200);
+
 /// Waits until `condition` holds. Panics after a minute.
+///
+/// The checks become rarer the longer it waits, so that a slow machine does not also get more queries. A state that
+/// passes by itself can therefore be missed: block the code under test in it.
 pub async fn eventually<F: Future<Output = bool>>(what: &str, mut condition: impl FnMut() -> F) {
-    let mut time_limit = TimeLimit::new(LIMIT);
+    let (mut time_limit, begun) = (TimeLimit::new(LIMIT), Instant::now());
     while !condition().await {
         assert!(time_limit.has_time_left(), "not within a minute: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        let delay = begun.elapsed() / 4;
+        tokio::time::sleep(delay.clamp(MIN_DELAY, MAX_DELAY)).await;
     }
 }
 
