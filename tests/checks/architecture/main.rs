@@ -38,22 +38,32 @@ fn no_modules_import_each_other() {
 #[test]
 fn a_module_imports_only_from_the_layers_below_it() {
     let mut problems = Vec::new();
-    for (folder, parent, document, heading) in [
-        ("inbox-core", &[][..], "ARCHITECTURE.md", "`inbox-core/src`"),
+    let (core, runtime) = ("inbox-core", "inbox-runtime");
+    let [of_core, of_runtime] = [core, runtime].map(imports_of);
+    for (folder, imports, parent, document, heading) in [
         (
-            "inbox-runtime",
+            core,
+            &of_core,
+            &[][..],
+            "ARCHITECTURE.md",
+            "`inbox-core/src`",
+        ),
+        (
+            runtime,
+            &of_runtime,
             &[],
             "ARCHITECTURE.md",
             "`inbox-runtime/src`",
         ),
         (
-            "inbox-runtime",
+            runtime,
+            &of_runtime,
             &["db".to_owned()],
             "inbox-runtime/src/db/mod.rs",
             "folder",
         ),
     ] {
-        let (imports, layers) = (imports_of(folder), layers(document, heading));
+        let layers = layers(document, heading);
         let top = |module: &Name| module.strip_prefix(parent)?.first().cloned();
         let layer = |name: &String| layers.iter().position(|it| it == name);
         for name in &layers {
