@@ -3,12 +3,13 @@
 // clippy does not recognize helpers as test code.
 #![allow(clippy::expect_used)]
 
+mod compiler;
+
+use compiler::json_lines;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
-use std::process::Command;
-use std::sync::LazyLock;
-use std::{env, fs};
 
 const HANDLERS: &str = include_str!("lints/handlers.rs");
 const EDITIONS: [&str; 3] = ["2018", "2021", "2024"];
@@ -36,76 +37,14 @@ fn without_attribute(source: &str) -> String {
     source.lines().map(|text| line(text) + "\n").collect()
 }
 
-/// Finds the artifacts that cargo built for this test. The flags match `tests/run`, so no dependency is rebuilt.
-static ARTIFACTS: LazyLock<Vec<Value>> = LazyLock::new(|| {
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["test", "--no-run", "--workspace", "--all-features"]);
-    cargo.args(["--test", env!("CARGO_CRATE_NAME"), "--message-format=json"]);
-    // Cargo sets these for a test, and some build scripts run again when they change.
-    for (name, _) in env::vars_os() {
-        let text = name.to_string_lossy();
-        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
-            cargo.env_remove(name);
-        }
-    }
-    let output = cargo.output().expect("cargo starts");
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{errors}");
-    json_lines(&output.stdout)
-});
-
-fn files_of(artifact: &Value) -> impl Iterator<Item = &str> {
-    let files = artifact["filenames"].as_array().into_iter().flatten();
-    files.filter_map(Value::as_str)
-}
-
-fn library(name: &str) -> &'static Path {
-    let mut files: Vec<&str> = ARTIFACTS
-        .iter()
-        .filter(|artifact| artifact["target"]["name"] == name)
-        .flat_map(files_of)
-        .filter(|file| file.ends_with(".rmeta"))
-        .collect();
-    // Procedural macros can have several builds. The core's metadata contains the hash of the one that it uses.
-    if files.len() > 1 && name != "inbox_core" {
-        let core = fs::read(library("inbox_core")).expect("the core's metadata");
-        let core = String::from_utf8_lossy(&core);
-        files.retain(|file| {
-            core.contains(
-                file.trim_end_matches(".rmeta")
-                    .rsplit('-')
-                    .next()
-                    .expect("a hash"),
-            )
-        });
-    }
-    assert_eq!(files.len(), 1, "builds of `{name}`: {files:?}");
-    Path::new(files[0])
-}
-
-fn json_lines(output: &[u8]) -> Vec<Value> {
-    let text = String::from_utf8_lossy(output);
-    let parse = |line| serde_json::from_str(line).expect(&text);
-    text.lines().map(parse).collect()
-}
-
 /// Runs clippy on `source` as a library called `name`, and returns its lints.
 fn clippy(name: &str, source: &str, edition: &str) -> Found {
     let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.rs"));
     fs::write(&file, source).expect("the file is writable");
-    let mut clippy = Command::new(Path::new(env!("CARGO")).with_file_name("clippy-driver"));
+    let libraries = ["inbox_core", "serde", "sqlx", "tracing"];
+    let mut clippy = compiler::command("clippy-driver", &libraries);
     clippy.arg(file).args(["--edition", edition]);
-    clippy.args(["--crate-type=lib", "--emit=metadata", "--error-format=json"]);
-    clippy.args(["--out-dir", env!("CARGO_TARGET_TMPDIR")]);
-    for name in ["inbox_core", "serde", "sqlx", "tracing"] {
-        clippy.arg(format!("--extern={name}={}", library(name).display()));
-    }
-    // Cargo gives each build its own folder.
-    let files = ARTIFACTS.iter().flat_map(files_of);
-    let folders: BTreeSet<_> = files.filter_map(|file| Path::new(file).parent()).collect();
-    for folder in folders {
-        clippy.arg(format!("-Ldependency={}", folder.display()));
-    }
+    clippy.args(["--crate-type=lib", "--error-format=json"]);
     let output = clippy.output().expect("clippy starts");
     let messages = json_lines(&output.stderr);
     assert!(output.status.success(), "edition {edition}: {messages:#?}");

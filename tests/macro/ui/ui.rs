@@ -4,6 +4,11 @@
 //!
 //! `TRYBUILD=overwrite` regenerates the `.stderr` files. Review every change.
 
+// clippy does not recognize helpers as test code.
+#![allow(clippy::expect_used)]
+
+mod compiler;
+
 use std::fs;
 use std::path::Path;
 
@@ -45,34 +50,35 @@ const ON_ANY_TOOLCHAIN: [&str; 10] = [
     "signature/transaction_by_value",
 ];
 
-/// With the feature `pinned-toolchain`, this runs every case, and needs the compiler in `rust-toolchain.toml`.
+/// This needs the compiler in `rust-toolchain.toml`.
 ///
 /// All cases are `compile_fail` and form one set, so that trybuild checks them in a single run of cargo.
+#[cfg(feature = "pinned-toolchain")]
 #[test]
 fn each_mistake_gets_its_expected_diagnostic() {
     let cases = trybuild::TestCases::new();
-    if cfg!(feature = "pinned-toolchain") {
-        for folder in FOLDERS {
-            cases.compile_fail(format!("{folder}/*.rs"));
-        }
-    } else {
-        for name in ON_ANY_TOOLCHAIN {
-            cases.compile_fail(format!("{name}.rs"));
-        }
+    for folder in FOLDERS {
+        cases.compile_fail(format!("{folder}/*.rs"));
     }
 }
 
-/// `tests/run` enables `pinned-toolchain`, so it would not otherwise notice that a listed case was renamed, or has
-/// gained a note that the next compiler may reword.
+/// This calls the compiler itself, because trybuild would first spend minutes on its own copy of the dependencies.
 #[test]
-fn the_cases_for_any_toolchain_have_no_text_from_the_compiler() {
+fn common_mistakes_get_their_diagnostic_on_any_toolchain() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     for name in ON_ANY_TOOLCHAIN {
         let expected = fs::read_to_string(root.join(name).with_extension("stderr")).expect(name);
-        // The macro's own `help:` is an indented line of its message.
+        // The next compiler may reword its own notes. The macro's `help:` is an indented line of its message.
         for marker in ["error[E", "note:", "= help:", "\nhelp:"] {
             assert!(!expected.contains(marker), "{name} contains {marker:?}");
         }
+        let mut rustc = compiler::command("rustc", &["fixtures", "inbox_core", "sqlx"]);
+        rustc.current_dir(root).arg(format!("{name}.rs"));
+        rustc.args(["--edition=2024", "--allow=dead_code", "--color=never"]);
+        let output = rustc.output().expect("rustc starts");
+        let found = String::from_utf8_lossy(&output.stderr);
+        let (diagnostics, _) = found.split_once("\nerror: aborting").expect(&found);
+        assert_eq!(diagnostics, expected, "{name}");
     }
 }
 
