@@ -2,7 +2,7 @@
 //!
 //! The folder `v0.1` has those rows, which are format 1, for each database. **Those files and the results that this
 //! test expects must never change.** `tests/checks/compatibility` compares the files and their migration with the last
-//! release. A new format gets a new migration and rows of its own, as `CONTRIBUTING.md` describes.
+//! release. A new format gets a new migration and rows of its own, as `docs/upgrades.md` describes.
 //!
 //! The same rules hold for the other folders, which have further kinds of rows in format 1. Each belongs to the module
 //! with its name. Apart from `parked-in-order`, commit 37b482a0 wrote them with its clocks set to January 2025, so they
