@@ -2,7 +2,7 @@
 #
 #   docker compose up --wait
 #   set -a; . tests/servers/compose.env; set +a
-#   cargo nextest run --all-features
+#   cargo nextest run --all-features -p inbox-core -p inbox-runtime -p inbox-guarantees
 #   docker compose down --volumes
 #
 # Versions, accounts and settings follow `tests/services`. Needs Docker Compose 2.23.1 or later.

@@ -102,18 +102,19 @@ keep_logs() {
 
 summary() {
     echo
-    slowest_tests
+    most_expensive_tests
     flaky_tests
     row step result 'min:s' CPU
     printf '%s\n' "${rows[@]}"
     row total '' "$(duration "$SECONDS")" "$(duration $(($(cpu_seconds) - cpu_at_start)))"
     printf '\n%s\n' "$(test_count)"
 }
-slowest_tests() { # reads nextest's lines, such as "PASS [  1.234s] ( 7/99) PROGRAM TEST"
-    sed -nE 's/^ *(TRY [0-9]+ )?PASS \[ *([0-9.]+)s\] \([^)]*\) /\2 /p' "$work"/logs/*.log | sort -rn | awk '
-        NR == 1 { print "The ten slowest tests (wall time, while other tests run):" }
-        !seen[$2, $3]++ && shown++ < 10 { printf "%7.1f s  %s %s\n", $1, $2, $3 }
-        END { if (NR) print "" }'
+most_expensive_tests() { # reads the lines of tests/cpu-time: "USER SYSTEM PROGRAM TEST"
+    [ -s "$work/cpu" ] || return 0
+    echo "The tests that used the most CPU, without their servers. CONTRIBUTING.md has the budget for a new one."
+    LC_ALL=C awk '/^[0-9]/ { gsub(",", "."); print $1 + $2, $3, $4 }' "$work/cpu" | LC_ALL=C sort -rn |
+        LC_ALL=C awk '!seen[$2, $3]++ && shown++ < 15 { printf "%7.1f s  %s %s\n", $1, $2, $3 }'
+    echo
 }
 flaky_tests() { # prints the failed attempt of each test that passed on its retry
     local log

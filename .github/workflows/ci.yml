@@ -29,7 +29,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [tests/run, tests/run --all, tests/run --matrix oldest newest]
+        command: [tests/run --ci, tests/run --extended, tests/run --matrix oldest newest]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -69,6 +69,7 @@ jobs:
       - run: rustup toolchain install # the version in rust-toolchain.toml
       - uses: Swatinem/rust-cache@v2
       - run: cargo test
+      - run: cargo test -p inbox-core -p inbox-runtime -p inbox-guarantees
 
   # Users do not get our lock file or our compiler, so a release by someone else can break them at any time.
   newest:

@@ -28,7 +28,7 @@ async fn promtool(arguments: &[&str], input: Stdio) {
         .stdin(input)
         .output()
         .await;
-    let output = output.expect("there is no promtool: `tests/run --all` installs it");
+    let output = output.expect("there is no promtool: `tests/run --extended` installs it");
     assert!(
         output.status.success(),
         "{}",

@@ -205,7 +205,7 @@ fn toolchain() -> Result<PathBuf, String> {
     for (component, file) in COMPONENTS {
         if !sysroot.join(file).exists() {
             return Err(format!(
-                "the toolchain {} has no {component}\n  help: `tests/run --all --test ide` installs a separate toolchain that has it",
+                "the toolchain {} has no {component}\n  help: `tests/run --extended --test ide` installs a separate toolchain that has it",
                 sysroot.display()
             ));
         }

@@ -23,7 +23,8 @@ impl Browser {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn();
-        let mut driver = driver.expect("chromedriver was not found: `tests/run --all` installs it");
+        let mut driver =
+            driver.expect("chromedriver was not found: `tests/run --extended` installs it");
         let mut log = BufReader::new(driver.stdout.take().unwrap()).lines();
         let port = loop {
             let line = log.next_line().await.unwrap().expect("chromedriver ended");

@@ -14,7 +14,7 @@ use tokio::process::Command;
 const SECRET: &str = "whsec_b25seSBmb3IgdGhlIHRlc3RzIG9mIHNlbmRlcnM/Pz8=";
 
 const INSTALL: &str =
-    "`tests/run --all` installs node and the libraries of tests/guarantees/senders";
+    "`tests/run --extended` installs node and the libraries of tests/guarantees/senders";
 
 /// Id, type and body.
 type Hook = (String, String, String);
