@@ -65,6 +65,11 @@ trait Aging: TestDatabase {
     /// Makes the removal of ten claims take seconds.
     const DAWDLE: &str;
 
+    /// Returns a pool on the same database, for which [`DAWDLE`](Self::DAWDLE) works.
+    fn dawdling(pool: Pool<Self>) -> Pool<Self> {
+        pool
+    }
+
     /// Returns `true` if a [slowed](Self::DAWDLE) batch is running.
     fn is_purging(pool: &Pool<Self>) -> impl Future<Output = bool> + Send;
 }
@@ -170,9 +175,23 @@ impl Aging for Sqlite {
     const ALLOW: &str = "DROP TRIGGER refuse";
 
     const DAWDLE: &str = "
-        CREATE TRIGGER dawdle AFTER DELETE ON inbox_processed_messages BEGIN
-            SELECT count(*) FROM (WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 400000) SELECT i FROM n);
-        END;";
+        CREATE TABLE naps (id INTEGER PRIMARY KEY);
+        CREATE TRIGGER dawdle AFTER DELETE ON inbox_processed_messages BEGIN INSERT INTO naps VALUES (NULL); END;";
+
+    // SQLite's SQL cannot sleep, and a long computation would take minutes on a busy machine.
+    fn dawdling(pool: Pool<Self>) -> Pool<Self> {
+        let options = pool.options().clone().after_connect(|conn, _| {
+            Box::pin(async move {
+                conn.lock_handle().await?.set_update_hook(|change| {
+                    if change.table == "naps" {
+                        std::thread::sleep(Duration::from_millis(500));
+                    }
+                });
+                Ok(())
+            })
+        });
+        options.connect_lazy_with(Clone::clone(&*pool.connect_options()))
+    }
 
     async fn is_purging(pool: &Pool<Self>) -> bool {
         // Only the purge holds the lock for this long.
@@ -997,7 +1016,7 @@ on_each_database!(
             let pool = &sandbox.pool;
             Db::run(pool, Db::DAWDLE).await;
             claims(pool, "old", 10, "3000000").await;
-            let of_inbox = sandbox.another_pool(6).await;
+            let of_inbox = Db::dawdling(sandbox.lazy_pool(6));
             let running = sandbox
                 .inbox_on(of_inbox.clone())
                 .serve(charge::handler())
