@@ -26,7 +26,7 @@ otherwise, each message has its own transaction. In the \"delayed\" columns, a p
 were on another machine. [Method](#method) has the measured round trips.
 
 The two sides take turns, and a round is one turn of each. A ratio is the median of its rounds. Parentheses after it
-give its spread: the lowest and the highest ratio of a single round.
+give its spread, where it was recorded: the lowest and the highest ratio of a single round.
 
 The loop takes a connection from sqlx's pool for each message, as most code does. That costs two round trips, because
 the pool pings the connection on the way out and on the way back. Only in the `kept-connection` rows does each of the
