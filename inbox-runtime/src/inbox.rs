@@ -20,7 +20,7 @@ use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
 use crate::process::Registered;
-use crate::records::{ConsumerRecords, DatabaseRisks, broker_risks};
+use crate::registry::{ConsumerRecords, DatabaseRisks, broker_risks};
 use crate::reports::Reporter;
 use crate::routing::Route;
 use crate::sources::BrokerReceiver;

@@ -137,7 +137,7 @@ pub mod admin;
 mod backoff;
 mod barrier;
 pub mod brokers;
-pub mod config;
+mod builder;
 mod connection;
 mod context;
 mod db;
@@ -154,7 +154,7 @@ pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;
 mod process;
-mod records;
+mod registry;
 mod reports;
 mod routing;
 mod serde_time;
@@ -167,7 +167,7 @@ mod task;
 pub mod testing;
 mod wording;
 
-pub use config::builder::InboxBuilder;
+pub use builder::InboxBuilder;
 pub use db::InboxDatabase;
 pub use direct::{Outcome, ProcessError, ProcessRequest, Processor};
 pub use inbox::Inbox;
@@ -196,6 +196,19 @@ pub mod adapter {
         Gap, Peer, PublishRisk, Purpose, QueueDepth, Reservation, Settle, SettleError, SettleToken,
         Source, SourceError,
     };
+}
+
+/// The policies and settings that an [`InboxBuilder`] takes, and the error of building an inbox.
+///
+#[doc = include_str!("../docs/guide-links.md")]
+#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("../docs/reference/settings.md"))]
+pub mod config {
+    pub use crate::builder::{BuildError, InboxSettings};
+    pub use crate::one_or_many::OneOrMany;
+    pub use crate::settings::{
+        CircuitBreaker, Durability, Partitions, PurgePolicy, Rate, Retention, RetryPolicy,
+    };
+    pub use crate::wording::parse_duration;
 }
 
 /// Counters, health checks, alerts and trace propagation. Start with [`Monitor`](monitor::Monitor).

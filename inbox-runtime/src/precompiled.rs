@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 
 #[cfg(feature = "admin")]
 use crate::admin::{AdminError, DeadLetterEntry, Reassignment};
-use crate::config::BuildError;
-use crate::config::builder::InboxBuilder;
+use crate::builder::BuildError;
+use crate::builder::InboxBuilder;
 use crate::db::{InboxDatabase, MigrationError};
 use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
 use crate::inbox::{Inbox, ShutdownReport};

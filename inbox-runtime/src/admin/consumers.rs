@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::{Admin, AdminError, CanChange, Role};
 use crate::connection::read_consumers;
 use crate::db::{ConsumerRow, ConsumerRows, Holds, InboxDatabase, ReportRows};
-use crate::records::FINGERPRINT_DIGITS;
+use crate::registry::FINGERPRINT_DIGITS;
 use crate::settings::RoutingEntry;
 
 /// A consumer's retention, [id rules](crate::guide::inbox_pattern#glossary) and pause state. Returned by

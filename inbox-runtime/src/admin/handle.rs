@@ -21,7 +21,7 @@ use crate::db::{
 };
 use crate::maintenance::inspect;
 use crate::observe::Clock;
-use crate::records::DatabaseRisks;
+use crate::registry::DatabaseRisks;
 use crate::reports::documents::TablesReport;
 
 /// How long a change waits for a copy of the message that is in flight.

@@ -12,7 +12,7 @@ use super::message::{Published, TestOutcome};
 use super::process::{Process, or_panic};
 use super::setup::Setup;
 use crate::brokers::memory::MemoryBroker;
-use crate::config::builder::InboxBuilder;
+use crate::builder::InboxBuilder;
 use crate::db::{
     DueFilter, InboxDatabase, OutboxMessage, OutboxPosition, PublishOutcome, Round, Session,
 };

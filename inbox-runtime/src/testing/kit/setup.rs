@@ -9,7 +9,7 @@ use inbox_core::schema::Tables;
 use sqlx::Pool;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::config::builder::InboxBuilder;
+use crate::builder::InboxBuilder;
 use crate::connection::pool_like;
 use crate::db::{InboxDatabase, TestRows};
 

@@ -1,6 +1,6 @@
 //! Checks that every handler that takes a tenant gets one.
 
-use crate::config::values::Config;
+use crate::builder::values::Config;
 use crate::db::InboxDatabase;
 use crate::wording::{list, place};
 

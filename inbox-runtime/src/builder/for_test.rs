@@ -9,7 +9,7 @@ use inbox_core::Place;
 use inbox_core::adapter::{Capabilities, Source};
 use inbox_core::schema::Tables;
 
-use super::builder::InboxBuilder;
+use super::methods::InboxBuilder;
 use super::values::Config;
 use crate::brokers::memory::{MemoryBroker, MemorySource};
 use crate::db::InboxDatabase;

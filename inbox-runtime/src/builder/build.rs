@@ -18,7 +18,7 @@ use crate::inbox::Inbox;
 use crate::maintenance::{has_hooks, inspect, migrate_tables};
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
-use crate::records::{
+use crate::registry::{
     DatabaseRisks, NotRegistered, broker_risks, check_broker, is_new_installation, record_broker,
     recorded_namespace,
 };

@@ -18,7 +18,7 @@ use crate::context::Classifiers;
 use crate::context::SessionLimits;
 use crate::db::InboxDatabase;
 use crate::observe::{FailPointHook, Traces};
-use crate::records::DatabaseRisks;
+use crate::registry::DatabaseRisks;
 use crate::settings::{DIRECT, Durability, Rate, Settings, SourceConfig};
 
 const DEFAULT_PREFETCH_PER_WORKER: usize = 32;

@@ -7,7 +7,7 @@ use inbox_core::__internal::{ConsumerName, HandlerSpec};
 use inbox_core::Place;
 use inbox_core::handler::RetryDelays;
 
-use crate::config::values::{Candidate, Config};
+use crate::builder::values::{Candidate, Config};
 use crate::db::InboxDatabase;
 use crate::wording::{format_duration, list, place};
 

@@ -4,7 +4,7 @@ use config::{Environment, File, FileFormat};
 use sqlx::{Sqlite, SqlitePool};
 
 use super::*;
-use crate::config::{CircuitBreaker, Retention, RetryPolicy};
+use crate::settings::{CircuitBreaker, Retention, RetryPolicy};
 use crate::{Inbox, InboxBuilder, SourceConfig};
 
 fn load(toml: &str, variables: &[(&str, &str)]) -> Result<InboxSettings, config::ConfigError> {

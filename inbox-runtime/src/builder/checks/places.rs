@@ -8,7 +8,7 @@ use inbox_core::Place;
 use inbox_core::adapter::Purpose;
 use indexmap::IndexMap;
 
-use crate::config::values::Config;
+use crate::builder::values::Config;
 use crate::db::InboxDatabase;
 use crate::settings::SourceConfig;
 use crate::wording::{list, place};

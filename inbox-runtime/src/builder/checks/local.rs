@@ -4,7 +4,7 @@
 use inbox_core::Place;
 use inbox_core::outbox::CREATED_AT;
 
-use crate::config::values::Config;
+use crate::builder::values::Config;
 use crate::db::InboxDatabase;
 use crate::settings::SourceConfig;
 use crate::wording::place;

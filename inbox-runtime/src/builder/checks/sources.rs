@@ -7,7 +7,7 @@ use inbox_core::adapter::Capabilities;
 use indexmap::IndexMap;
 
 use super::places;
-use crate::config::values::{Config, identifies_for};
+use crate::builder::values::{Config, identifies_for};
 use crate::db::InboxDatabase;
 use crate::settings::{SourceConfig, scope_call};
 use crate::wording::list;

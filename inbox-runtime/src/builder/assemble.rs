@@ -26,7 +26,7 @@ use crate::observe::{
 };
 use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, Turnstiles};
-use crate::records::ConsumerRecords;
+use crate::registry::ConsumerRecords;
 use crate::reports::Reporter;
 use crate::routing::{Route, Subscriber};
 use crate::settings::{SourceConfig, SubscriptionCounter};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::MessageId;
 
-use crate::config::values::Config;
+use crate::builder::values::Config;
 use crate::db::InboxDatabase;
 use crate::settings::{CircuitBreaker, Settings};
 use crate::wording::{list, out_of_range};

@@ -16,7 +16,7 @@ use sqlx::pool::PoolOptions;
 use crate::brokers::memory::MemoryBroker;
 #[cfg(feature = "webhooks")]
 use crate::brokers::webhooks::{Stripe, Webhook};
-use crate::config::builder::InboxBuilder;
+use crate::builder::methods::InboxBuilder;
 use crate::inbox::Inbox;
 use crate::settings::SourceConfig;
 
