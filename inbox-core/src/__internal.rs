@@ -18,9 +18,9 @@ pub use crate::handler::state::{StateMap, StateRequirement};
 pub use crate::handler::steps::{StepRequest, StepResult, StepStart, lend_tx, worker_steps};
 pub use crate::message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, IdProblem, InvalidConsumerName,
-    InvalidDocument, MAX_CREATED_AHEAD, MAX_ID_BYTES, PayloadHash, StoredId,
-    broker_side_identifier, broker_side_time, encoded_twice, inventory, limit_decompression,
-    read_document, restore_unsigned, stored_id, take_unsigned, unusable_at, write_document,
+    InvalidDocument, MAX_CREATED_AHEAD, MAX_ID_BYTES, PayloadHash, StoredId, encoded_twice,
+    inventory, limit_decompression, read_document, restore_unsigned, stored_id, take_unsigned,
+    unusable_at, write_document,
 };
 pub use crate::outgoing::{
     Cause, Published, RunningCall, Target, check_without_tenant, default_created_at,
@@ -30,5 +30,7 @@ pub use crate::tx::{WorkerTx, loan_defaults, unwatched, watch_loan};
 
 /// Changes the driver's transaction depth.
 pub mod driver {
-    pub use crate::driver::{begin, begin_statement, commit, depth, rollback, start_rollback};
+    pub use crate::driver::{
+        begin, begin_statement, commit, depth, flush, rollback, start_rollback,
+    };
 }

@@ -9,7 +9,7 @@
 use sha2::{Digest as _, Sha256};
 use uuid::{Builder, Uuid};
 
-use crate::message::{Envelope, hex};
+use crate::message::Envelope;
 
 /// Identifies one consumer's message among those of all installations.
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ pub(crate) struct Origin<'a> {
 
 impl Origin<'_> {
     pub(crate) fn idempotency_key(self, step: &str) -> String {
-        hex(&self.digest("idempotency-key", &[step]))
+        hex::encode(self.digest("idempotency-key", &[step]))
     }
 
     /// `rerun` is empty unless an operator is running a processed message again. `message_type` is empty if the
@@ -61,7 +61,9 @@ pub fn deduplication_id(
     let (id, tenant) = (envelope.id.as_deref()?, tenant.unwrap_or_default());
     let parts = ["deduplication-id", destination, &message_type, id, tenant];
     let resend = resend.map(|resend| resend.to_string());
-    Some(hex(&digest(parts.into_iter().chain(resend.as_deref()))))
+    Some(hex::encode(digest(
+        parts.into_iter().chain(resend.as_deref()),
+    )))
 }
 
 fn digest<'a>(parts: impl IntoIterator<Item = &'a str>) -> [u8; 32] {

@@ -1,4 +1,4 @@
-//! The only module that uses `sqlx-core`, which is exempt from semantic versioning.
+//! The parts of sqlx that are exempt from semantic versioning: `sqlx-core`, and a hidden method.
 //!
 //! sqlx's `Transaction` borrows or owns its connection, and always sends its own BEGIN and COMMIT. The inbox needs
 //! neither, so it keeps the driver's transaction depth correct through these functions instead.
@@ -39,6 +39,13 @@ pub fn rollback<Db: Database>(
 /// Queues a [`rollback`], which runs before the connection's next statement.
 pub fn start_rollback<Db: Database>(conn: &mut Db::Connection) {
     Db::TransactionManager::start_rollback(conn);
+}
+
+/// Sends the queued statements and waits for all pending responses. Unlike `ping`, it is free if there are none.
+pub fn flush<Db: Database>(
+    conn: &mut Db::Connection,
+) -> impl Future<Output = sqlx::Result<()>> + Send {
+    sqlx::Connection::flush(conn)
 }
 
 /// Returns 0 outside a transaction, 1 inside one, and 1 more for each open savepoint.

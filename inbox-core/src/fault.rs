@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::panic::Location;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Counts the statements that handlers run outside savepoints, and fails a chosen one.
 #[derive(Debug, Default)]
@@ -31,12 +33,12 @@ enum State {
 impl StatementFault {
     /// Lets `statements` statements succeed, and fails the next one.
     pub fn after(&self, statements: usize) {
-        *lock(&self.state) = State::After(statements);
+        *self.state.lock() = State::After(statements);
     }
 
     /// Disables the fault, and returns the statement that it failed, if any.
     pub fn take(&self) -> Option<String> {
-        match std::mem::take(&mut *lock(&self.state)) {
+        match std::mem::take(&mut *self.state.lock()) {
             State::Failed(statement) => Some(statement),
             State::Off | State::After(_) => None,
         }
@@ -49,7 +51,7 @@ impl StatementFault {
             self.has_skipped.store(true, Relaxed);
             return false;
         }
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let State::After(left) = *state else {
             return false;
         };
@@ -59,13 +61,13 @@ impl StatementFault {
 
     /// Records the statement and returns an outage error, which does not count as an attempt.
     pub(crate) fn inject(&self, statement: &str) -> sqlx::Error {
-        *lock(&self.state) = State::Failed(statement.to_owned());
+        *self.state.lock() = State::Failed(statement.to_owned());
         sqlx::Error::PoolTimedOut
     }
 
     /// Returns the SQL of the statements that handlers have run.
     pub fn statements(&self) -> Vec<String> {
-        lock(&self.recorded).iter().cloned().collect()
+        self.recorded.lock().iter().cloned().collect()
     }
 
     /// Returns `true` if a statement was skipped because it ran in a savepoint.
@@ -75,7 +77,7 @@ impl StatementFault {
 
     /// Returns the places in the source code that borrowed the connection of a handler's transaction.
     pub fn borrowers(&self) -> Vec<&'static Location<'static>> {
-        lock(&self.borrowers).iter().copied().collect()
+        self.borrowers.lock().iter().copied().collect()
     }
 
     /// Returns `true` while a handler is lending its transaction.
@@ -89,12 +91,12 @@ impl StatementFault {
     }
 
     pub(crate) fn record_borrower(&self, place: &'static Location<'static>) {
-        lock(&self.borrowers).insert(place);
+        self.borrowers.lock().insert(place);
     }
 
     #[cfg(any(feature = "postgres", feature = "sqlite", feature = "mysql"))]
     pub(crate) fn record(&self, statement: &str) {
-        lock(&self.recorded).insert(statement.to_owned());
+        self.recorded.lock().insert(statement.to_owned());
     }
 }
 
@@ -118,8 +120,4 @@ impl Drop for WatchedLoan {
     fn drop(&mut self) {
         self.0.open_loans.fetch_sub(1, Relaxed);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

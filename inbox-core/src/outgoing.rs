@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::broker::Publisher;
 use crate::database::Database;
@@ -217,18 +218,20 @@ impl HandlerOutbox {
     }
 
     pub(crate) fn begin_write(&self, destination: &Destination) {
-        *lock(&self.writing_since) = Some(Instant::now());
+        *self.writing_since.lock() = Some(Instant::now());
         self.has_published.store(true, Relaxed);
         self.has_published_for_broker
             .fetch_or(!destination.is_local, Relaxed);
     }
 
     pub(crate) fn end_write(&self) {
-        *lock(&self.writing_since) = None;
+        *self.writing_since.lock() = None;
     }
 
     pub(crate) fn write_time(&self) -> Duration {
-        lock(&self.writing_since).map_or(Duration::ZERO, |since| since.elapsed())
+        self.writing_since
+            .lock()
+            .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     pub(crate) fn published(&self) -> Published {
@@ -249,13 +252,13 @@ impl HandlerOutbox {
 
     /// Returns the outbox of the handler that is running on this connection, if there is one.
     pub(crate) fn of(conn: &impl sqlx::Connection) -> Option<Arc<Self>> {
-        let calls = lock(&RUNNING_CALLS);
+        let calls = RUNNING_CALLS.lock();
         let (_, outbox) = calls.iter().find(|(at, _)| *at == address(conn))?;
         Some(Arc::clone(outbox))
     }
 
     pub(crate) fn causes(&self) -> MutexGuard<'_, Causes> {
-        lock(&self.causes)
+        self.causes.lock()
     }
 }
 
@@ -266,23 +269,19 @@ pub struct RunningCall(usize);
 
 impl RunningCall {
     pub(crate) fn new(conn: &impl sqlx::Connection, outbox: Arc<HandlerOutbox>) -> Self {
-        lock(&RUNNING_CALLS).push((address(conn), outbox));
+        RUNNING_CALLS.lock().push((address(conn), outbox));
         Self(address(conn))
     }
 }
 
 impl Drop for RunningCall {
     fn drop(&mut self) {
-        lock(&RUNNING_CALLS).retain(|(at, _)| *at != self.0);
+        RUNNING_CALLS.lock().retain(|(at, _)| *at != self.0);
     }
 }
 
 fn address(conn: &impl sqlx::Connection) -> usize {
     std::ptr::from_ref(conn).addr()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The messages of the running handler call, and what each has published so far.

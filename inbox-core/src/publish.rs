@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_core::future::BoxFuture;
+use parking_lot::Mutex;
 use serde::Serialize;
 use sqlx::Transaction;
 use tokio::sync::watch;
@@ -601,6 +602,6 @@ pub fn application_writes(tables: &Tables) -> watch::Receiver<()> {
 
 fn with_signal<T>(outbox: &str, action: impl FnOnce(&watch::Sender<()>) -> T) -> T {
     static SIGNALS: Mutex<BTreeMap<String, watch::Sender<()>>> = Mutex::new(BTreeMap::new());
-    let mut signals = SIGNALS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut signals = SIGNALS.lock();
     action(signals.entry(outbox.to_owned()).or_default())
 }

@@ -31,3 +31,12 @@ pub fn inbox_handler(args: TokenStream, item: TokenStream) -> TokenStream {
 pub fn inbox_handler_runtime(args: TokenStream, item: TokenStream) -> TokenStream {
     stages::expand(args.into(), item.into(), Root::Crate("inbox_runtime")).into()
 }
+
+/// Expands to the rule about names that cannot identify a message. Only `inbox-runtime` may use it.
+#[doc(hidden)]
+#[proc_macro]
+pub fn no_identity(_: TokenStream) -> TokenStream {
+    include_str!("parse/values/no_identity.rs")
+        .parse()
+        .unwrap_or_default()
+}

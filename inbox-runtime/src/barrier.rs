@@ -9,11 +9,12 @@
 //! A position counts only on the server that committed, so each commit also identifies its server. If the server has
 //! changed, the messages run again and their claims decide.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::__internal::StoredId;
 use inbox_core::Envelope;
+use parking_lot::{Mutex, MutexGuard};
 use sqlx::{Connection as _, Pool};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -153,7 +154,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
 
     fn enter(self: &Arc<Self>, records: Records, server: Option<Server>) -> oneshot::Receiver<()> {
         let (done, is_done) = oneshot::channel();
-        let mut arrivals = self.arrivals();
+        let mut arrivals = self.arrivals.lock();
         if arrivals.is_none() {
             spawn(Arc::clone(self).run());
         }
@@ -169,7 +170,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
 
     async fn run(self: Arc<Self>) {
         if self.abort.run_until_cancelled(self.serve()).await.is_none() {
-            *self.arrivals() = None;
+            *self.arrivals.lock() = None;
         }
     }
 
@@ -205,7 +206,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
 
     /// Adds the new tickets. If there is none at all, returns `false`, and the next ticket starts a new task.
     fn collect(&self, tickets: &mut Vec<Ticket>) -> bool {
-        let mut arrivals = self.arrivals();
+        let mut arrivals = self.arrivals.lock();
         tickets.append(arrivals.get_or_insert_default());
         tickets.retain(|it| !it.done.is_closed() || it.since.elapsed() < MIN_TICKET_LIFE);
         if tickets.is_empty() {
@@ -298,11 +299,7 @@ impl<Db: InboxDatabase> Barrier<Db> {
 
     fn recorded(&self, records: Records) -> MutexGuard<'_, RecordedStandbys> {
         let recorded = &self.recorded[records as usize];
-        recorded.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn arrivals(&self) -> MutexGuard<'_, Option<Vec<Ticket>>> {
-        self.arrivals.lock().unwrap_or_else(PoisonError::into_inner)
+        recorded.lock()
     }
 }
 

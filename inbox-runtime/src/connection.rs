@@ -7,20 +7,15 @@ pub(crate) use crate::db::Checkout;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::with_causes;
-use sqlx::pool::PoolOptions;
 use sqlx::{Database, Pool};
 
-use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, MAX_LOCK_WAIT, is_held_up};
+use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, MAX_LOCK_WAIT, is_locked_out};
 
 /// The timeout for the inbox's own statements. A claim adds its lock wait to this, and COMMIT has its own timeout.
 pub(crate) const STATEMENT_LIMIT: Duration = Duration::from_secs(10);
 
 // The client gives up first, so that a lock looks like any other outage.
 const _: () = assert!(STATEMENT_LIMIT.as_secs() + 1 == MAX_LOCK_WAIT.as_secs());
-
-/// The limits for a multi-row insert. MySQL restricts the size of a statement.
-pub(crate) const MAX_INSERT_ROWS: usize = 256;
-pub(crate) const MAX_INSERT_BYTES: usize = 1 << 20;
 
 /// How long an idle connection is kept. Preparing a new one takes longer than processing a message.
 pub(crate) const RELEASE_AFTER: Duration = Duration::from_secs(5);
@@ -83,23 +78,6 @@ pub(crate) fn release_at<Db: Database>(pool: &Pool<Db>) -> Option<Instant> {
     Instant::now().checked_add(pool.options().get_max_lifetime()? / 10)
 }
 
-/// Returns a new pool of this size, with the other options of `pool`, including its hooks.
-pub(crate) fn pool_like<Db: Database>(pool: &Pool<Db>, connections: u32) -> Pool<Db> {
-    let address = || Clone::clone(&*pool.connect_options());
-    // sqlx panics unless a pool is as fair as its parent.
-    let sized = |options: PoolOptions<Db>| {
-        options
-            .min_connections(0)
-            .max_connections(connections)
-            .__fair(true)
-    };
-    // The pools of `#[sqlx::test]` share 20 connections through a parent pool, on which tests could deadlock.
-    let parent = sized(PoolOptions::new()).connect_lazy_with(address());
-    sized(pool.options().clone())
-        .parent(parent)
-        .connect_lazy_with(address())
-}
-
 /// Returns `true` if a request for another connection would have to wait.
 pub(crate) fn is_full<Db: Database>(pool: &Pool<Db>) -> bool {
     pool.num_idle() == 0 && pool.size() >= pool.options().get_max_connections()
@@ -107,7 +85,7 @@ pub(crate) fn is_full<Db: Database>(pool: &Pool<Db>) -> bool {
 
 /// Describes an error that ends the startup.
 pub(crate) fn startup_error<Db: InboxDatabase>(error: &sqlx::Error) -> String {
-    let remedy = match is_held_up::<Db>(error) {
+    let remedy = match is_locked_out::<Db>(error) {
         true => {
             "; a lock may be holding up writes, as during a backup, so start again when that has ended"
         }

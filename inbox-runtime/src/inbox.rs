@@ -15,7 +15,7 @@ use crate::admin::Admin;
 use crate::context::Context;
 use crate::db::{FailureText, InboxDatabase};
 use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
-use crate::dispatch::{Dispatcher, Job, nack, run_worker};
+use crate::dispatch::{Dispatcher, Job, Taken, nack, run_worker};
 use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
@@ -55,7 +55,7 @@ pub struct Inbox<Db: InboxDatabase> {
     pub(crate) processor: Processor<Db>,
     pub(crate) receivers: Vec<BrokerReceiver<Db>>,
     pub(crate) handlers: Vec<Arc<Registered<Db>>>,
-    pub(crate) arrivals: UnboundedReceiver<Job<Db>>,
+    pub(crate) arrivals: UnboundedReceiver<Taken<Job<Db>>>,
     pub(crate) poller: Option<Poller<Db>>,
     pub(crate) relay: Option<Relay>,
     pub(crate) purge: Option<Purge<Db>>,

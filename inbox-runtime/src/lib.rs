@@ -150,6 +150,7 @@ mod log_mask;
 mod maintenance;
 mod observe;
 mod one_or_many;
+mod origin;
 pub mod outbox;
 #[cfg(not(test))]
 mod precompiled;

@@ -1,9 +1,9 @@
 //! Limits how often a repeated error is logged. One fault can hit every message, and must not flood the log.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const WINDOW: Duration = Duration::from_mins(1);
@@ -51,7 +51,7 @@ impl LogLimit {
     }
 
     fn admit_hash(&self, key: u64) -> Option<u64> {
-        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.0.lock();
         let is_over = |window: &Window| window.began.elapsed() >= WINDOW;
         if windows.len() == MAX_KEYS {
             windows.retain(|window| window.key == key || !is_over(window));

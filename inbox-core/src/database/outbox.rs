@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::message::{MAX_ID_BYTES, hex};
+use crate::message::MAX_ID_BYTES;
 
 /// The values of a new outbox row. Inserting it takes no lock, so transactions that publish never wait for each other.
 #[expect(
@@ -46,7 +46,7 @@ impl OutboxRow<'_> {
 #[must_use]
 pub fn storable_key(key: &str) -> Cow<'_, str> {
     if key.len() > MAX_ID_BYTES || key.contains('\0') {
-        return format!("sha256:{}", hex(&Sha256::digest(key))).into();
+        return format!("sha256:{}", hex::encode(Sha256::digest(key))).into();
     }
     key.into()
 }
@@ -54,5 +54,5 @@ pub fn storable_key(key: &str) -> Cow<'_, str> {
 /// Returns the PostgreSQL notification channel of a table. It is a hash, because a channel name has at most 63 bytes.
 #[must_use]
 pub fn channel(table: &str) -> String {
-    format!("inbox_{}", hex(&Sha256::digest(table)[..8]))
+    format!("inbox_{}", hex::encode(&Sha256::digest(table)[..8]))
 }

@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::future::pending;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
@@ -382,7 +383,7 @@ impl<'s, Db: Database> NameGuard<'s, Db> {
         worker: &'s mpsc::UnboundedSender<StepRequest<Db>>,
         name: &'s str,
     ) -> Option<Self> {
-        lock(names).insert(name.to_owned()).then(|| Self {
+        names.lock().insert(name.to_owned()).then(|| Self {
             names,
             worker,
             name,
@@ -396,13 +397,9 @@ impl<'s, Db: Database> NameGuard<'s, Db> {
 
 impl<Db: Database> Drop for NameGuard<'_, Db> {
     fn drop(&mut self) {
-        lock(self.names).remove(self.name);
+        self.names.lock().remove(self.name);
         let _ = self.worker.send(StepRequest::Stop(self.name.to_owned()));
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<Db: Database> fmt::Debug for Steps<Db> {

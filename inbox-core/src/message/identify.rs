@@ -7,7 +7,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::envelope::{Envelope, UnreadablePayload};
 use super::id::{InvalidMessageId, MAX_ID_BYTES, MessageId, added_by};
-use super::payload_hash::hex;
 use super::place::Place;
 use super::pointer::{self, Found};
 use super::tenant::{InvalidTenant, Tenant};
@@ -366,7 +365,7 @@ impl fmt::Display for Location<'_> {
 
 /// Claims store the result, so its format must not change.
 fn hashed(bytes: &[u8]) -> String {
-    format!("sha256:{}", hex(&Sha256::digest(bytes)))
+    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
 fn check(place: Location<'_>, text: &str, tenant: Option<&Tenant>) -> Result<MessageId, IdProblem> {

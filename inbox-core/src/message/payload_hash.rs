@@ -29,14 +29,6 @@ impl PayloadHash {
     }
 }
 
-/// Returns bytes as lowercase hexadecimal digits.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -44,7 +36,7 @@ mod tests {
     #[test]
     fn hashes_of_different_lengths_never_conflict() {
         let hash = PayloadHash::of(b"a");
-        assert_eq!(hex(hash.as_bytes()), "ca978112ca1bbdca");
+        assert_eq!(hex::encode(hash.as_bytes()), "ca978112ca1bbdca");
         assert!(!hash.differs_from(None));
         assert!(!hash.differs_from(Some(hash.as_bytes())));
         assert!(hash.differs_from(Some(PayloadHash::of(b"b").as_bytes())));

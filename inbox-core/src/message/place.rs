@@ -3,8 +3,6 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use super::no_identity;
-
 /// A place in a message that holds a value, such as its id, type, key, tenant or creation time.
 ///
 /// Methods that take a place also take its text, which is the same as in the attribute and in the manifest:
@@ -219,21 +217,6 @@ impl fmt::Display for Place {
     }
 }
 
-/// Returns the reason why a header or property with this name cannot identify a message, or `None` if it can.
-///
-/// Brokers and proxies set many such values again for each delivery, attempt or copy. `is_combined` says that the value
-/// is one of several parts.
-#[must_use]
-pub fn broker_side_identifier(name: &str, is_combined: bool) -> Option<&'static str> {
-    no_identity::why(name, is_combined)
-}
-
-/// Returns the reason why a header with this name cannot hold a message's creation time, or `None` if it can.
-#[must_use]
-pub fn broker_side_time(header: &str) -> Option<&'static str> {
-    no_identity::why_no_time(header)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -254,42 +237,5 @@ mod tests {
         ] {
             assert_eq!(Place::from(text), Place::Invalid(text.to_owned()));
         }
-    }
-
-    #[test]
-    fn broker_timestamps_are_known_in_any_spelling() {
-        for name in [
-            "SentTimestamp",
-            "timestamp_in_ms",
-            "Nats-Time-Stamp",
-            "Date",
-        ] {
-            assert!(broker_side_time(name).is_some(), "{name}");
-        }
-        for name in [crate::outbox::CREATED_AT, "ce-time", "x-occurred-at"] {
-            assert!(broker_side_time(name).is_none(), "{name}");
-        }
-    }
-
-    #[test]
-    fn broker_side_names_are_known_in_any_spelling() {
-        for name in [
-            "delivery_tag",
-            "x-delivery-count",
-            "x-death",
-            "Redelivered",
-            "offset",
-            "X-Request-Id",
-            "traceparent",
-            "X-B3-TraceId",
-            "x-retry-count",
-        ] {
-            assert!(broker_side_identifier(name, true).is_some(), "{name}");
-        }
-        for name in ["x-event-id", "message-id", "webhook-id", "Nats-Msg-Id"] {
-            assert!(broker_side_identifier(name, false).is_none(), "{name}");
-        }
-        assert!(broker_side_identifier("Sequence-Number", false).is_some());
-        assert!(broker_side_identifier("Sequence-Number", true).is_none());
     }
 }

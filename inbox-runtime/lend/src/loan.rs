@@ -5,13 +5,13 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use inbox_core::__internal::{WatchedLoan, unwatched, watch_loan};
 use inbox_core::{HandlerError, Tx};
+use parking_lot::Mutex;
 use pgwire::messages::response::TransactionStatus;
 use sqlx::{Connection as _, Postgres, SqlStr};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -84,20 +84,20 @@ impl<'t> Loan<'t> {
 
     /// Returns the reason why the loan cannot succeed, which the work may have ignored.
     pub(crate) fn failure(&self) -> Option<HandlerError> {
-        lock(&self.failures).fatal()
+        self.failures.lock().fatal()
     }
 
     /// Adds the cause to the work's error.
     pub(crate) fn explain(&self, error: HandlerError) -> BoxFuture<'_, HandlerError> {
         Box::pin(async move {
-            if let Some(own) = lock(&self.failures).own() {
+            if let Some(own) = self.failures.lock().own() {
                 return own;
             }
-            if let Some(cause) = lock(&self.failures).cause_of(&error) {
+            if let Some(cause) = self.failures.lock().cause_of(&error) {
                 return cause.into_error(Some(error));
             }
             // The driver may have failed on a stale description, such as that of a type that was dropped.
-            if !lock(&self.unused).is_empty() {
+            if !self.unused.lock().is_empty() {
                 self.clear_cache().await;
             }
             error
@@ -121,7 +121,7 @@ impl<'t> Loan<'t> {
                     biased;
                     () = &mut ended => break,
                     () = &mut overdue, if !are_all_closed => {
-                        lock(&self.failures).record(&Failure::StillOpen);
+                        self.failures.lock().record(&Failure::StillOpen);
                         self.ended.cancel();
                     }
                     Some(()) = connections.next() => {
@@ -168,13 +168,13 @@ impl<'t> Loan<'t> {
         driver: DriverSettings,
         tx: &mut Tx<Postgres>,
     ) -> Result<(), Failure> {
-        if lock(&self.failures).is_aborted {
+        if self.failures.lock().is_aborted {
             return Ok(());
         }
         let switched = self.defaults.lock().await.switch_to(driver, tx).await;
         switched
             .map_err(Failure::from)
-            .inspect_err(|failure| lock(&self.failures).record_outside_transaction(failure))
+            .inspect_err(|failure| self.failures.lock().record_outside_transaction(failure))
     }
 
     async fn clear_cache(&self) {
@@ -216,7 +216,7 @@ impl<'t> Loan<'t> {
             let mut since = Instant::now();
             loop {
                 sleep_until(since + IDLE_LIMIT).await;
-                since = match *lock(&self.idle_since) {
+                since = match *self.idle_since.lock() {
                     Some(idle_since) if idle_since <= since => return,
                     Some(idle_since) => idle_since,
                     None => Instant::now(),
@@ -243,18 +243,18 @@ impl<'t> Loan<'t> {
                 let mut tx = self.wait_for_turn(conn.settings).await?;
                 let result = self.forward(&mut tx, conn, request).await;
                 result
-                    .inspect_err(|failure| lock(&self.failures).record_outside_transaction(failure))
+                    .inspect_err(|failure| self.failures.lock().record_outside_transaction(failure))
             }
             Request::Begin(modes) => {
                 let mut tx = self.wait_for_turn(conn.settings).await?;
                 // This ends a driver's loop of retries.
-                if let Some(failure) = lock(&self.failures).own() {
+                if let Some(failure) = self.failures.lock().own() {
                     return Err(Failure::refused(format_args!(
                         "a new transaction after this failure: {failure}"
                     )));
                 }
                 // Gets the server's usual error. After a failed savepoint, the handler could not roll back its own.
-                if lock(&self.failures).is_aborted {
+                if self.failures.lock().is_aborted {
                     return Ok(forward::query(&mut tx, "SELECT".into(), &mut conn.wire).await?);
                 }
                 self.transaction(&mut tx, conn, modes).await
@@ -287,12 +287,12 @@ impl<'t> Loan<'t> {
         conn.status = TransactionStatus::Transaction;
         conn.complete("BEGIN");
         let is_commit = loop {
-            *lock(&self.idle_since) = Some(Instant::now());
+            *self.idle_since.lock() = Some(Instant::now());
             let request = self.next(conn).await;
-            *lock(&self.idle_since) = None;
+            *self.idle_since.lock() = None;
             let result = match request {
                 None => {
-                    lock(&self.failures).record_rollback();
+                    self.failures.lock().record_rollback();
                     return roll_back(savepoint).await;
                 }
                 Some(Request::Rollback) => break false,
@@ -317,7 +317,7 @@ impl<'t> Loan<'t> {
             savepoint.release().await.map_err(Failure::Savepoint)?;
             conn.complete("COMMIT");
         } else {
-            lock(&self.failures).record_rollback();
+            self.failures.lock().record_rollback();
             roll_back(savepoint).await?;
             conn.complete("ROLLBACK");
         }
@@ -335,7 +335,7 @@ impl<'t> Loan<'t> {
         if std::mem::replace(&mut conn.status, TransactionStatus::Transaction)
             == TransactionStatus::Error
         {
-            lock(&self.failures).record_rollback();
+            self.failures.lock().record_rollback();
         }
         Ok(())
     }
@@ -356,25 +356,25 @@ impl<'t> Loan<'t> {
                 self.has_large_statement
                     .fetch_or(parse.query.len() > MAX_CACHED_BYTES, Relaxed);
                 let prepared = Prepared::new(tx, parse.query, &parse.type_oids).await?;
-                lock(&self.unused).push(prepared.sql().clone());
+                self.unused.lock().push(prepared.sql().clone());
                 conn.prepared(parse.name, prepared);
                 // A statement from the cache says nothing about the state of the transaction.
                 return Ok(());
             }
             Forward::Execute(prepared, values) => {
-                lock(&self.unused).retain(|sql| sql != prepared.sql());
+                self.unused.lock().retain(|sql| sql != prepared.sql());
                 forward::execute(tx, &prepared, values, &mut conn.wire).await?;
             }
             Forward::Query(sql) => forward::query(tx, sql, &mut conn.wire).await?,
         }
-        lock(&self.failures).record_success();
+        self.failures.lock().record_success();
         Ok(())
     }
 
     fn report(&self, conn: &mut Connection, result: Result<(), Failure>) {
         if let Err(failure) = result {
             conn.fail(&failure);
-            lock(&self.failures).record(&failure);
+            self.failures.lock().record(&failure);
         }
     }
 }
@@ -391,8 +391,4 @@ async fn wait_for_close(mut conn: Connection) {
             _ => conn.fail(&Failure::Ended),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

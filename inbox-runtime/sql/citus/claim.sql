@@ -47,8 +47,8 @@ SELECT $1, num_nulls(
 -- name: find_copies
 -- Leaves the claims to `find_claims`. The statement that it replaces explains the subqueries.
 SELECT message_id, status, payload, message_type, 0 FROM {messages}
-WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
+WHERE consumer_name = $1 AND message_id @is_asked
 UNION ALL
 SELECT message_id, NULL, NULL, NULL, 1 FROM (
-    SELECT message_id FROM {dead_letters} WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]) LIMIT 1
+    SELECT message_id FROM {dead_letters} WHERE consumer_name = $1 AND message_id @is_asked LIMIT 1
 ) AS letter;

@@ -52,11 +52,6 @@ FROM {processed} WHERE message_id = {id} AND consumer_name = {consumer} LOCK IN 
 -- Reads which transaction committed a claim, to resolve an in-doubt commit.
 SELECT CAST(claim_nonce AS SIGNED) FROM {processed} WHERE message_id = $1 AND consumer_name = $2 LOCK IN SHARE MODE;
 
--- name: watermark
--- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
--- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
-SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', watermark) FROM {consumers} WHERE consumer_name = $1;
-
 -- name: claim_watermark
 -- Like `watermark`, but it can share a round trip with the claim, and always returns a row.
 SELECT TIMESTAMPDIFF(MICROSECOND, '1970-01-01', MAX(watermark)) FROM {consumers} WHERE consumer_name = {consumer};

@@ -217,11 +217,6 @@ FROM unnest({ids}::text[], {times}::bigint[]) AS message (id, created), LATERAL 
 SELECT pg_current_xact_id(), pg_try_advisory_xact_lock({nonce}), set_config('lock_timeout', {lock_timeout}, true),
     concat({unless_read_only}, {flush_commit});
 
--- name: watermark
--- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
--- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
-SELECT (extract(epoch FROM watermark) * 1000000)::bigint FROM {consumers} WHERE consumer_name = $1;
-
 -- name: boundaries
 -- Like `watermark`, in the round trip of the claims. It also reads the time from which claims are partitioned.
 -- `date_part` avoids the slow numeric arithmetic of `extract`, and is exact to the microsecond until the year 2106.

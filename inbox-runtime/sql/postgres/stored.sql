@@ -1,19 +1,9 @@
--- Storing messages and leasing them to workers. See ../README.md for the format.
+-- What PostgreSQL does differently from ../shared/stored.sql. See ../README.md for the format.
 
--- name: find_copies
--- Finds the stored messages and claims that the consumer $1 has under these ids. One more row, whose last column is 1,
--- says that some of them have dead letters.
--- The subqueries hide the number of ids. If the planner sees 500, it scans a table of 50,000 claims, which
--- takes 50 ms instead of 3.
-SELECT message_id, status, payload, message_type, 0 FROM {messages}
-WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[])
-UNION ALL
-SELECT message_id, NULL, NULL, NULL, 1 FROM (
-    SELECT message_id FROM {dead_letters} WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]) LIMIT 1
-) AS letter
-UNION ALL
-SELECT message_id, NULL, payload_hash, message_type, 0 FROM {processed}
-WHERE consumer_name = $1 AND message_id = ANY ((SELECT {ids}::text[])::text[]);
+-- name: is_asked
+-- The subquery hides the number of ids. If the planner sees 500, it scans a table of 50,000 claims, which takes 50 ms
+-- instead of 3.
+= ANY ((SELECT {ids}::text[])::text[])
 
 -- name: store
 -- Stores new messages. The values are arrays, because the server takes longer to plan a list than to run it.
@@ -155,26 +145,3 @@ WITH ended AS (
     RETURNING 1
 )
 SELECT FROM ended HAVING 1 / (count(*) = cardinality($1))::int = 0;
-
--- name: renew
--- Extends leases to {duration} microseconds from now.
-UPDATE {messages}
-SET claimed_at = statement_timestamp(), next_attempt_at = statement_timestamp() + {duration} * interval '1 microsecond'
-WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}) FOR UPDATE SKIP LOCKED);
-
--- name: end_lease
--- Sets a leased message to `done`, `dead` or `stopped` in the worker's transaction. The head of an ordering key keeps
--- `claimed_at` until the next message has been made pending.
-UPDATE {messages}
-SET status = '{status}', next_attempt_at = statement_timestamp(), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL AND '{status}' <> 'stopped' THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND '{status}' = 'done' THEN statement_timestamp() END
-WHERE id = {id} AND claim_token = '{token}';
-
--- name: mark_done
--- Marks leased messages as done whose claims are already committed.
-UPDATE {messages}
-SET status = 'done', next_attempt_at = statement_timestamp(), claimed_by = NULL, claim_token = NULL,
-    claimed_at = CASE WHEN ordering_key IS NOT NULL THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL THEN statement_timestamp() END
-WHERE id IN (SELECT id FROM {messages} WHERE id IN ({ids}) AND claim_token IN ({tokens}) FOR UPDATE SKIP LOCKED);

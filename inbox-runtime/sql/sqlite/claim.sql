@@ -44,8 +44,3 @@ FROM {processed} WHERE consumer_name = ? AND message_id IN ({ids});
 -- name: committed_nonce
 -- Reads which transaction committed a claim, to resolve an in-doubt commit.
 SELECT claim_nonce FROM {processed} WHERE consumer_name = ? AND message_id IN ({ids});
-
--- name: watermark
--- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
--- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
-SELECT CAST(round(unixepoch(watermark, 'subsec') * 1000) AS INTEGER) * 1000 FROM {consumers} WHERE consumer_name = $1;

@@ -1,7 +1,7 @@
 //! Shows and clears the alert for missed messages.
 
 use super::{Admin, AdminError, CanChange, Role};
-use crate::db::{InboxDatabase, ReportRows};
+use crate::db::InboxDatabase;
 use crate::observe::{Alert, AlertDetail, AlertKind, Subject};
 
 impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
@@ -34,9 +34,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     }
 
     pub(super) async fn gap_alerts(&self) -> Result<Vec<Alert>, AdminError> {
-        let details = self.read(|conn, statements| {
-            Box::pin(async move { ReportRows::<Db>::new(conn, *statements).gap_alerts().await })
-        });
+        let details = self.read_reports(|rows, _| Box::pin(rows.gap_alerts()));
         let alerts = details
             .await?
             .into_iter()

@@ -206,7 +206,7 @@ fn quotes(report: &ProcessReport, selection: &Selection) -> Vec<String> {
     };
     let mut texts = Vec::new();
     for (name, own) in &report.consumers {
-        let (last, overdue) = (own.last_error.as_ref(), own.held.overdue.as_ref());
+        let (last, overdue) = (own.last_error.as_ref(), own.ages.overdue.as_ref());
         if last.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
             || overdue.is_some_and(|it| may_be_selected(&it.message_id, &it.tenant))
         {

@@ -24,7 +24,7 @@ pub(super) async fn unless_locked<Db: InboxDatabase, T>(
         loop {
             tokio::time::sleep(SLOW_READ).await;
             // The role may not be allowed to read the server's views.
-            if let Ok(Some(session)) = lock_holder(pool, tables).await {
+            if let Ok(Some(session)) = locking_session(pool, tables).await {
                 return session;
             }
         }
@@ -35,7 +35,7 @@ pub(super) async fn unless_locked<Db: InboxDatabase, T>(
     }
 }
 
-async fn lock_holder<Db: InboxDatabase>(
+async fn locking_session<Db: InboxDatabase>(
     pool: &Pool<Db>,
     tables: &Tables,
 ) -> sqlx::Result<Option<BlockingSession>> {

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::future::BoxFuture;
 use inbox_core::__internal::MAX_DESTINATION_BYTES;
 use inbox_core::Envelope;
 
@@ -12,8 +11,7 @@ use super::transaction::BATCH_PAUSE;
 use super::validate::{check_filter, check_text};
 use super::{Admin, AdminError, CanChange, Filter, Page, Progress, ReadOnly, Role};
 use crate::db::{
-    FailureText, InboxDatabase, OutboxEntry, OutboxId, OutboxRows, OutboxSize, OutboxState,
-    ResendReport,
+    FailureText, InboxDatabase, OutboxEntry, OutboxId, OutboxSize, OutboxState, ResendReport,
 };
 
 /// The number of messages changed per transaction.
@@ -85,7 +83,9 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     ///
     /// Returns an error if the query fails.
     pub async fn size(&self) -> Result<OutboxSize, AdminError> {
-        self.read(|rows| Box::pin(rows.size())).await
+        self.admin
+            .read_outbox(|rows, _| Box::pin(rows.size()))
+            .await
     }
 
     /// Returns one page of the messages in the given state, oldest first.
@@ -102,13 +102,9 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     ) -> Result<Page<OutboxEntry>, AdminError> {
         check_filter(filter, "listing the outbox", &[UNSENT, &["after"]])?;
         let filter = &with_trimmed_ids(filter);
-        let reading = self.admin.read(|conn, statements| {
-            Box::pin(async move {
-                OutboxRows::<Db>::new(conn, *statements)
-                    .list(state, filter)
-                    .await
-            })
-        });
+        let reading = self
+            .admin
+            .read_outbox(|rows, _| Box::pin(rows.list(state, filter)));
         Ok(Page::new(reading.await?, filter.page_size(), |entry| {
             entry.id.0
         }))
@@ -121,7 +117,9 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     /// Returns an error if the query fails or the saved headers are invalid.
     pub async fn get(&self, id: impl Into<OutboxId>) -> Result<Option<Envelope>, AdminError> {
         let OutboxId(id) = id.into();
-        self.read(move |rows| Box::pin(rows.message(id))).await
+        self.admin
+            .read_outbox(move |rows, _| Box::pin(rows.message(id)))
+            .await
     }
 
     /// Counts the unsent messages for a destination, which [`redirect`](Self::redirect) would change.
@@ -270,14 +268,9 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
     pub async fn count_sent(&self, filter: &Filter) -> Result<ResendReport, AdminError> {
         let supported = ["destination", "tenant", "since", "until", "as_of"];
         check_filter(filter, "resending messages", &[&supported])?;
-        let reading = self.admin.read(|conn, statements| {
-            Box::pin(async move {
-                OutboxRows::<Db>::new(conn, *statements)
-                    .count_sent(filter)
-                    .await
-            })
-        });
-        reading.await
+        self.admin
+            .read_outbox(|rows, _| Box::pin(rows.count_sent(filter)))
+            .await
     }
 
     /// Sends sent messages again with their original ids and creation times, after a broker or a receiver lost them.
@@ -328,11 +321,8 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
             });
             let (last, mut after, mut done) = (last.await?, 0, 0);
             loop {
-                let reading = self.admin.read(|conn, statements| {
-                    Box::pin(async move {
-                        let mut rows = OutboxRows::<Db>::new(conn, *statements);
-                        rows.sent_ids(filter, after, last, BATCH_SIZE).await
-                    })
+                let reading = self.admin.read_outbox(|rows, _| {
+                    Box::pin(rows.sent_ids(filter, after, last, BATCH_SIZE))
                 });
                 let ids = &reading.await?;
                 let Some(&end) = ids.last() else { break };
@@ -541,15 +531,5 @@ impl<Db: InboxDatabase, R: Role> Outbox<Db, R> {
             }
         }
         String::new()
-    }
-
-    async fn read<T: Send>(
-        &self,
-        query: impl for<'r> FnOnce(&'r mut OutboxRows<'r, Db>) -> BoxFuture<'r, sqlx::Result<T>> + Send,
-    ) -> Result<T, AdminError> {
-        let reading = self.admin.read(|conn, statements| {
-            Box::pin(async move { query(&mut OutboxRows::new(conn, *statements)).await })
-        });
-        reading.await
     }
 }

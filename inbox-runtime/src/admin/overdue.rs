@@ -40,15 +40,15 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                         describe_row(&message, &facts.running(), records, is_locked);
                     (alert.detail.cause, alert.detail.remedy) = (Some(cause), remedy);
                 }
-                Some((Overdue::Held(process, held), ..)) => {
+                Some((Overdue::InProcess(process, delivery), ..)) => {
                     let message = identify(
-                        held.message_id.as_deref(),
-                        held.tenant.as_deref(),
-                        held.handler.as_deref(),
+                        delivery.message_id.as_deref(),
+                        delivery.tenant.as_deref(),
+                        delivery.handler.as_deref(),
                     );
                     alert.detail.cause = Some(format!(
                         "{message}, in the process {process}; {}",
-                        held.cause
+                        delivery.cause
                     ));
                 }
                 None => {}

@@ -11,12 +11,11 @@ use super::behind::name_rate_limit;
 use super::locked::unless_locked;
 use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats};
 use crate::db::{
-    BlockingSession, ConsumerRow, InboxDatabase, RateLimitWait, Report, ReportRows, Timestamped,
-    Unfinished,
+    BlockingSession, ConsumerRow, InboxDatabase, RateLimitWait, Report, Timestamped, Unfinished,
 };
 use crate::observe::{Alert, AlertKind, IgnoredMessages, RejectedRequests};
 use crate::reports::documents::{ProcessReport, TablesReport};
-use crate::reports::reporter::measure;
+use crate::reports::merge::measure;
 use crate::reports::verdict::{Facts, Verdict, judge};
 use crate::settings::Subscription;
 
@@ -384,10 +383,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     }
 
     pub(super) async fn latest_report<T: Report + Default + Send>(&self) -> Result<T, AdminError> {
-        self.read(|conn, statements| {
-            Box::pin(async move { ReportRows::<Db>::new(conn, *statements).latest().await })
-        })
-        .await
+        self.read_reports(|rows, _| Box::pin(rows.latest())).await
     }
 
     /// Returns the latest reports of one kind, newest first.
@@ -395,10 +391,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         &self,
         limit: u32,
     ) -> Result<Vec<Timestamped<T>>, AdminError> {
-        self.read(|conn, statements| {
-            Box::pin(async move { ReportRows::<Db>::new(conn, *statements).all(limit).await })
-        })
-        .await
+        self.read_reports(|rows, _| Box::pin(rows.all(limit))).await
     }
 }
 

@@ -16,7 +16,7 @@ use super::handle::CLAIM_TIMEOUT;
 use super::{Admin, AdminError, Role};
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
-use crate::db::{InboxDatabase, Session, SessionConfig, StoredRows};
+use crate::db::{InboxDatabase, OutboxRows, ReportRows, Session, SessionConfig, StoredRows};
 use crate::task::timeout;
 
 /// The pause between the batches of a bulk action, which lets workers write to a SQLite file.
@@ -31,6 +31,20 @@ const MIN_TRIES: u32 = 3;
 /// A callback without its own type, so that the code around it is compiled once for each `T`.
 type Callback<'a, Db, T> =
     Arc<dyn for<'s> Fn(&'s mut Session<Db>, &'s &'a ()) -> BoxFuture<'s, T> + Send + Sync + 'a>;
+
+/// Declares a method like [`Admin::read`] for each table.
+macro_rules! readers {
+    ($($method:ident: $rows:ident,)*) => {$(
+        pub(super) fn $method<'a, T: Send + 'a>(
+            &'a self,
+            queries: impl for<'c> FnOnce(&'c mut $rows<'c, Db>, &'c &'a ()) -> BoxFuture<'c, sqlx::Result<T>> + Send + 'a,
+        ) -> impl Future<Output = Result<T, AdminError>> + Send + 'a {
+            self.read(|conn, statements| {
+                Box::pin(async move { queries(&mut $rows::new(conn, *statements), &&()).await })
+            })
+        }
+    )*};
+}
 
 impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     pub(super) fn statements(&self) -> &Db::Statements {
@@ -53,19 +67,10 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
         reading.err_into()
     }
 
-    /// Runs queries on the messages table.
-    pub(super) fn read_messages<'a, T: Send + 'a>(
-        &'a self,
-        queries: impl for<'c> FnOnce(
-            &'c mut StoredRows<'c, Db>,
-            &'c &'a (),
-        ) -> BoxFuture<'c, sqlx::Result<T>>
-        + Send
-        + 'a,
-    ) -> impl Future<Output = Result<T, AdminError>> + Send + 'a {
-        self.read(|conn, statements| {
-            Box::pin(async move { queries(&mut StoredRows::new(conn, *statements), &&()).await })
-        })
+    readers! {
+        read_messages: StoredRows,
+        read_outbox: OutboxRows,
+        read_reports: ReportRows,
     }
 
     /// Runs `statements` between BEGIN and COMMIT. `subject` names their target in errors.

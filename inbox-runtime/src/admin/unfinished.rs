@@ -1,9 +1,7 @@
 //! Adds the error of one of their rows to the alerts for dead letters, blocked keys and the outbox.
 
 use super::{Admin, AdminError, Filter, Role};
-use crate::db::{
-    DeadLetterRows, InboxDatabase, OutboxEntry, OutboxRows, OutboxState, RowCounts, Tally,
-};
+use crate::db::{DeadLetterRows, InboxDatabase, OutboxEntry, OutboxState, RowCounts, Tally};
 use crate::observe::{Alert, AlertKind, outbox_problems};
 use crate::reports::verdict::Facts;
 use crate::wording::{excerpt, number};
@@ -98,13 +96,7 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// Quotes the error of the oldest outbox message in a state, if it has one.
     async fn oldest_failure(&self, state: OutboxState) -> Result<Option<String>, AdminError> {
         let first = &Filter::new().limit(1);
-        let reading = self.read(move |conn, statements| {
-            Box::pin(async move {
-                OutboxRows::<Db>::new(conn, *statements)
-                    .list(state, first)
-                    .await
-            })
-        });
+        let reading = self.read_outbox(move |rows, _| Box::pin(rows.list(state, first)));
         let quote = |entry: &OutboxEntry| {
             let failure = excerpt(entry.failure.as_deref()?);
             Some(format!("last error of message {}: {failure}", entry.id))

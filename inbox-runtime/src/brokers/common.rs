@@ -6,8 +6,8 @@
 
 use std::fmt;
 use std::hash::Hash;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use inbox_core::adapter::{
@@ -15,6 +15,7 @@ use inbox_core::adapter::{
 };
 use inbox_core::extract::Headers;
 use inbox_core::{BoxError, Envelope, Place};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// How long a publisher waits for the broker's confirmation, by default.
@@ -41,11 +42,6 @@ pub(super) fn size_in_memory(envelope: &Envelope) -> usize {
 pub(super) fn next_token() -> SettleToken {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     SettleToken::new(NEXT.fetch_add(1, Ordering::Relaxed))
-}
-
-/// Ignores poisoning: no adapter panics halfway through a change.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Describes `count` messages before the position `end` that the broker deleted before `reader` read them.
@@ -78,7 +74,7 @@ pub(super) struct Skipped {
 impl Skipped {
     pub(super) fn add_all(&self, found: impl IntoIterator<Item = Gap>) {
         for gap in found {
-            let mut gaps = lock(&self.gaps);
+            let mut gaps = self.gaps.lock();
             gaps.retain(|earlier| earlier.reader != gap.reader);
             gaps.push(gap);
             self.added.notify_one();
@@ -95,7 +91,7 @@ impl Skipped {
 
     pub(super) async fn take(&self) -> Vec<Gap> {
         self.added.notified().await;
-        std::mem::take(&mut lock(&self.gaps))
+        std::mem::take(&mut self.gaps.lock())
     }
 }
 
@@ -113,7 +109,7 @@ impl<C> IdleConnection<C> {
         &self,
         connecting: impl Future<Output = Result<C, SourceError>>,
     ) -> Result<C, SourceError> {
-        let idle = lock(&self.0).take();
+        let idle = self.0.lock().take();
         match idle {
             Some(connection) => Ok(connection),
             None => connecting.await,
@@ -121,7 +117,7 @@ impl<C> IdleConnection<C> {
     }
 
     pub(super) fn put(&self, connection: C) {
-        *lock(&self.0) = Some(connection);
+        *self.0.lock() = Some(connection);
     }
 }
 

@@ -47,6 +47,7 @@ pub mod memory;
 pub mod nats;
 #[cfg(any(feature = "nats", feature = "redis", feature = "sqs"))]
 mod pull;
+pub(crate) mod queue_name;
 #[cfg(feature = "rabbitmq")]
 pub mod rabbitmq;
 #[cfg(feature = "redis")]

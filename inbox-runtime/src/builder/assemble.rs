@@ -17,11 +17,11 @@ use crate::brokers::webhooks::Webhook;
 use crate::context::{Context, Exclusive, RateLimits, Sessions};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, MAX_LOCK_WAIT, SessionConfig, Subscriptions};
 use crate::direct::Processor;
-use crate::dispatch::{Backlog, Breakers, Dispatcher, DueRows, Job, LaneBacklog, Queue};
+use crate::dispatch::{Breakers, Dispatcher, DueLane, DueRows, DueWork, Job, Queue};
 use crate::inbox::Inbox;
 use crate::maintenance::Purge;
 use crate::observe::{
-    Alerts, BacklogTracker, Clock, ConditionTracker, Counters, HeldMessages, Monitor, Rejections,
+    Ages, Alerts, BacklogTracker, Clock, ConditionTracker, Counters, Monitor, Rejections,
     SourceMeters, SourceTracker, Subject, Workers,
 };
 use crate::outbox::Relay;
@@ -63,8 +63,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
     );
     let (alerts, risks) = (Alerts::default(), config.risks());
     let standbys = config.durability().required();
-    let backlog = backlog(&config);
-    let queue = queue(&config, &backlog);
+    let due = due_work(&config);
+    let queue = queue(&config, &due);
     let (to_store, arrivals) = mpsc::unbounded_channel();
     let hooked = config
         .handlers
@@ -175,7 +175,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             Arc::clone(&cx),
             interval,
             handlers.clone(),
-            backlog.subscriptions(),
+            due.subscriptions(),
             receivers
                 .iter()
                 .filter_map(|it| Some((it.route.source.clone(), it.source.queue_name()?)))
@@ -190,7 +190,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         Arc::clone(&cx),
         queue,
         to_store,
-        backlog,
+        due,
         breakers,
     ));
     Some(Inbox {
@@ -282,7 +282,7 @@ fn subscriptions<Db: InboxDatabase>(config: &Config<Db>, consumer: &str) -> Subs
     all
 }
 
-fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
+fn due_work<Db: InboxDatabase>(config: &Config<Db>) -> DueWork {
     let lane = |consumer: &str| {
         let specs = || config.specs().filter(|spec| spec.consumer == consumer);
         let batch = specs().filter_map(|spec| Some(spec.batch?.max)).max();
@@ -291,7 +291,7 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
             .workers_of(consumer)
             .saturating_mul(batch.unwrap_or(1));
         let calls = config.max_calls(specs());
-        LaneBacklog {
+        DueLane {
             subscriptions: subscriptions(config, consumer),
             is_stored: config.is_stored(consumer),
             capacity: match has_ordinary {
@@ -303,11 +303,11 @@ fn backlog<Db: InboxDatabase>(config: &Config<Db>) -> Backlog {
             retries: DueRows::default(),
         }
     };
-    Backlog::new(config.consumers().into_iter().map(lane).collect())
+    DueWork::new(config.consumers().into_iter().map(lane).collect())
 }
 
-fn queue<Db: InboxDatabase>(config: &Config<Db>, backlog: &Backlog) -> Arc<Queue<Job<Db>>> {
-    let (workers, lanes) = (config.concurrency(), &backlog.lanes);
+fn queue<Db: InboxDatabase>(config: &Config<Db>, due: &DueWork) -> Arc<Queue<Job<Db>>> {
+    let (workers, lanes) = (config.concurrency(), &due.lanes);
     let limits_of = |consumer: &str| {
         let specs = config.specs().filter(|spec| spec.consumer == consumer);
         (config.workers_of(consumer), config.max_calls(specs))
@@ -347,7 +347,7 @@ fn register<Db: InboxDatabase>(
     }
     let calls = config.calls_of(&spec);
     let mut counters = Counters::new(alerts.about(Subject::handler(&spec)));
-    counters.held = HeldMessages::new(settings.report_interval.unwrap_or_default() * NACK_MARGIN);
+    counters.ages = Ages::new(settings.report_interval.unwrap_or_default() * NACK_MARGIN);
     counters.activity.workers = Workers {
         limit: calls.unwrap_or(workers),
         make_calls: calls.is_some(),
@@ -387,6 +387,7 @@ fn register<Db: InboxDatabase>(
                 deliveries: 0.into(),
             })
             .collect(),
+        workers: calls.unwrap_or(workers),
         turnstiles: Turnstiles::default(),
         session_share: (workers < config.concurrency()).then_some(share),
         sharing: Sharing::new(spec.messages_per_transaction.unwrap_or(1)),

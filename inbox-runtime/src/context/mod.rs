@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
 pub(crate) use self::rate_limits::{LimitReply, LimitRequest, Queued, RateLimit, RateLimits};
-pub(crate) use self::sessions::{SessionLimits, SessionPurpose, Sessions, Slot};
+pub(crate) use self::sessions::{SessionLimits, SessionPurpose, SessionSlot, Sessions};
 pub(crate) use self::tasks::{is_busy, is_outage};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout};
@@ -146,7 +146,7 @@ impl<Db: InboxDatabase> Context<Db> {
     }
 
     /// On a database with one writer, waits for the turn of a background task. SQLite's own lock is unfair, so a busy
-    /// worker would starve it. There is only one [`Slot`], so a task that has it must not call this.
+    /// worker would starve it. There is only one [`SessionSlot`], so a task that has it must not call this.
     pub(crate) async fn write_permit(&self) -> Option<OwnedSemaphorePermit> {
         match Db::MAX_CONCURRENCY {
             Some(1) => self.sessions.occupy_slot().await,

@@ -1,12 +1,12 @@
 //! The declared rate limits, and this process's requests that have not reached the database yet.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use indexmap::IndexMap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::db::{PermitRequest, StepKey, Turn};
+use crate::db::{Grant, PermitRequest, StepKey};
 use crate::settings::Rate;
 use crate::wording::list;
 
@@ -24,12 +24,12 @@ pub(crate) struct RateLimit {
 pub(crate) enum LimitRequest {
     /// Takes a permit or a ticket, unless a step is named that would make no call.
     Take(PermitRequest, Option<StepKey>),
-    /// Holds the limit back for this time, because a call of this consumer was refused.
-    Hold(&'static str, Duration),
+    /// Stops giving out permits for this time, because a call of this consumer was refused.
+    Throttle(&'static str, Duration),
 }
 
 /// The turn that a request got, if any, and the moment from which its time counts.
-pub(crate) type LimitReply = Option<(Turn, Instant)>;
+pub(crate) type LimitReply = Option<(Grant, Instant)>;
 
 /// A request whose sender is dropped has failed.
 pub(crate) type Queued = (LimitRequest, oneshot::Sender<LimitReply>);
@@ -62,6 +62,6 @@ impl RateLimits {
 
 impl RateLimit {
     pub(crate) fn queued(&self) -> MutexGuard<'_, Vec<Queued>> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queued.lock()
     }
 }

@@ -1,6 +1,6 @@
 //! The prepared sessions that workers, steps, `process` and the storing task share.
 //!
-//! A task needs a [`Slot`] to hold a session, and opens one only if none is idle. The slots therefore limit how much of
+//! A task needs a [`SessionSlot`] to hold a session, and opens one only if none is idle. The slots therefore limit how much of
 //! the application's pool the sessions take.
 //!
 //! Idle sessions are not tested before use. When a task loses a session, the idle ones may be dead too, so they all
@@ -11,10 +11,11 @@
 //! A task takes its [`Permit`](super::Permit) before its slot, and never waits for a permit while it has a slot.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 use sqlx::Pool;
 use sqlx::pool::CloseEvent;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
@@ -55,7 +56,7 @@ pub(crate) struct SessionLimits {
 }
 
 /// The right to hold one session, and to replace it if it is lost.
-pub(crate) struct Slot<'s> {
+pub(crate) struct SessionSlot<'s> {
     _permits: [Option<SemaphorePermit<'s>>; 3],
     /// If this is set and the task has no session, it has lost one.
     has_taken_session: bool,
@@ -104,7 +105,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
     }
 
     /// Waits for a slot, in order of arrival. Cancel safe.
-    pub(crate) async fn slot(&self, purpose: SessionPurpose) -> Slot<'_> {
+    pub(crate) async fn slot(&self, purpose: SessionPurpose) -> SessionSlot<'_> {
         let _waiting = self.waiting.token();
         let [workers, handlers, total] = &self.limits;
         let limits: &[&Arc<Semaphore>] = match purpose {
@@ -120,7 +121,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
         if let Some(until) = self.write_pause.as_ref().and_then(WritePause::before_write) {
             tokio::time::sleep_until(until.into()).await;
         }
-        Slot {
+        SessionSlot {
             _permits: permits,
             has_taken_session: false,
             release_at: None,
@@ -134,14 +135,14 @@ impl<Db: InboxDatabase> Sessions<Db> {
     }
 
     /// Returns `true` if a slot and its session may be kept for another message.
-    pub(crate) fn may_keep(&self, slot: &Slot<'_>) -> bool {
+    pub(crate) fn may_keep(&self, slot: &SessionSlot<'_>) -> bool {
         !self.config.has_hooks()
             && self.waiting.is_empty()
             && slot.release_at.is_none_or(|at| at > Instant::now())
     }
 
     /// Takes the idle session that was used last, so that the others can expire.
-    pub(crate) fn take_idle(&self, slot: &mut Slot<'_>) -> Option<Session<Db>> {
+    pub(crate) fn take_idle(&self, slot: &mut SessionSlot<'_>) -> Option<Session<Db>> {
         let idle = self.idle.upgrade()?;
         // Only opening a session finds out whether commits work again.
         if std::mem::take(&mut slot.has_taken_session) || self.config.has_stalled_commit() {
@@ -149,7 +150,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
             return None;
         }
         idle.return_if(Idle::is_stale);
-        let last = idle.stack().pop()?;
+        let last = idle.stack.lock().pop()?;
         (slot.has_taken_session, slot.release_at) = (true, last.release_at);
         Some(last.session)
     }
@@ -157,7 +158,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
     /// Waits for a new session, or for one that becomes idle while the application holds the rest of the pool.
     pub(crate) async fn take_new(
         &self,
-        slot: &mut Slot<'_>,
+        slot: &mut SessionSlot<'_>,
         opening: impl Future<Output = sqlx::Result<Session<Db>>>,
     ) -> sqlx::Result<Session<Db>> {
         let mut opening = pin!(opening);
@@ -177,16 +178,18 @@ impl<Db: InboxDatabase> Sessions<Db> {
     }
 
     /// Frees a slot. Its session, unless it was lost, must have no open transaction.
-    pub(crate) fn release(&self, slot: Slot<'_>, session: Option<Session<Db>>) {
+    pub(crate) fn release(&self, slot: SessionSlot<'_>, session: Option<Session<Db>>) {
         if let Some(pause) = &self.write_pause {
             pause.after_write();
         }
         match (session, self.idle.upgrade()) {
-            (Some(session), Some(idle)) if !self.config.has_hooks() => idle.stack().push(Idle {
-                session,
-                since: Instant::now(),
-                release_at: slot.release_at,
-            }),
+            (Some(session), Some(idle)) if !self.config.has_hooks() => {
+                idle.stack.lock().push(Idle {
+                    session,
+                    since: Instant::now(),
+                    release_at: slot.release_at,
+                })
+            }
             (Some(session), _) => return_to_pool(&self.tasks, session),
             (None, Some(idle)) if slot.has_taken_session => idle.return_all(),
             (None, _) => {}
@@ -196,7 +199,7 @@ impl<Db: InboxDatabase> Sessions<Db> {
     }
 
     /// Returns a slot's session to the pool instead of sharing it.
-    pub(crate) fn return_to_pool(&self, slot: &mut Slot<'_>, session: Session<Db>) {
+    pub(crate) fn return_to_pool(&self, slot: &mut SessionSlot<'_>, session: Session<Db>) {
         slot.has_taken_session = false;
         return_to_pool(&self.tasks, session);
     }
@@ -241,7 +244,8 @@ impl<Db: InboxDatabase> IdleSessions<Db> {
     async fn expire(self: Arc<Self>, closed: CancellationToken, mut pool_closed: CloseEvent) {
         loop {
             let since = self
-                .stack()
+                .stack
+                .lock()
                 .first()
                 .map_or_else(Instant::now, |idle| idle.since);
             tokio::select! {
@@ -258,13 +262,9 @@ impl<Db: InboxDatabase> IdleSessions<Db> {
     }
 
     fn return_if(&self, condition: fn(&Idle<Db>) -> bool) {
-        for idle in self.stack().extract_if(.., |idle| condition(idle)) {
+        for idle in self.stack.lock().extract_if(.., |idle| condition(idle)) {
             return_to_pool(&self.tasks, idle.session);
         }
-    }
-
-    fn stack(&self) -> MutexGuard<'_, Vec<Idle<Db>>> {
-        self.stack.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,8 +3,9 @@
 //! SQLite has no queue for its write lock. A waiting connection tries again every 100 ms, so it misses the short gaps
 //! between the inbox's transactions until its busy timeout expires.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Long enough for every waiting connection to try once.
 const PAUSE: Duration = Duration::from_millis(120);
@@ -31,7 +32,7 @@ impl WritePause {
 
     /// Returns the end of the pause, if one is due. The caller's slot keeps the inbox's other writers out meanwhile.
     pub(super) fn before_write(&self) -> Option<Instant> {
-        let (mut burst, now) = (self.burst(), Instant::now());
+        let (mut burst, now) = (self.0.lock(), Instant::now());
         if now >= burst.end + PAUSE {
             burst.start = now;
         } else if now >= burst.start + MAX_BURST {
@@ -41,10 +42,6 @@ impl WritePause {
     }
 
     pub(super) fn after_write(&self) {
-        self.burst().end = Instant::now();
-    }
-
-    fn burst(&self) -> MutexGuard<'_, Burst> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().end = Instant::now();
     }
 }

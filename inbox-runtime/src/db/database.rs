@@ -28,6 +28,7 @@ use super::tables::claim::{
 };
 use super::tables::partitions::{Coverage, Partition};
 use super::tables::steps::{StepState, StepWrite};
+use super::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
 use super::tables::stored::{
     FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows,
 };
@@ -62,13 +63,13 @@ pub trait InboxDatabase: Database + Storage {}
 /// A worker's connection, with the inbox's statements and the client-side state of its session.
 ///
 /// Dropping it closes the connection, unless [`release`](Self::release) has succeeded.
-pub(crate) struct Backend<Db: Sessions> {
+pub(crate) struct Backend<Db: Connecting> {
     pub(super) tx: WorkerTx<Db>,
     pub(super) statements: Arc<Db::Statements>,
     pub(super) state: Db::State,
 }
 
-impl<Db: Sessions> Backend<Db> {
+impl<Db: Connecting> Backend<Db> {
     /// Resets the connection, so that it returns to the pool when this value is dropped.
     pub(super) async fn release(&mut self) -> sqlx::Result<()> {
         Db::reset(self).await?;
@@ -223,7 +224,7 @@ pub(crate) trait Storage:
 ///
 /// Session state belongs to the application. The inbox sets only what it needs for its claims and commits. After an
 /// error from `prepare`, `reset` or `roll_back`, the session must be closed.
-pub(crate) trait Sessions: Dialect {
+pub(crate) trait Connecting: Dialect {
     /// The client-side state of a session.
     type State: fmt::Debug + Send + Sync + 'static;
 
@@ -281,7 +282,7 @@ pub(crate) trait Sessions: Dialect {
 }
 
 /// Inserts and reads claims.
-pub(crate) trait Claiming: Sessions {
+pub(crate) trait Claiming: Connecting {
     /// Begins a transaction with the insert of the claims. Returns the outcomes in the order of the claims.
     fn claim(
         backend: &mut Backend<Self>,
@@ -343,7 +344,7 @@ pub(crate) trait Committing: Claiming {
 }
 
 /// Provides the statements of the durability barrier. Only PostgreSQL has any.
-pub(crate) trait Replicating: Sessions {
+pub(crate) trait Replicating: Connecting {
     /// Whether the database has a barrier. The others must be configured to show only durable commits.
     const HAS_BARRIER: bool = false;
 
@@ -395,7 +396,7 @@ pub(crate) trait Replicating: Sessions {
 }
 
 /// Stores, leases and orders the messages that wait in the database, and notifies other processes of them.
-pub(crate) trait Storing: Sessions {
+pub(crate) trait Storing: Connecting {
     /// Returns the `find_copies` statement for these ids of a consumer.
     fn find_copies<'a>(
         statements: &Self::Statements,
@@ -424,13 +425,17 @@ pub(crate) trait Storing: Sessions {
     fn insert(
         rows: &mut StoredRows<'_, Self>,
         new: &[NewMessage<'_>],
-    ) -> impl Future<Output = sqlx::Result<Inserted>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Inserted>> + Send {
+        insert_rowwise(rows, new)
+    }
 
     /// Advances ordering keys and leases the messages that have been due longest, in its own transaction.
     fn lease(
         backend: &mut Backend<Self>,
         terms: &LeaseTerms<'_>,
-    ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<LeasedMessage>>> + Send {
+        lease_rowwise(backend, None, terms)
+    }
 
     /// Returns the first row of each of these ordering keys that has an unfinished one.
     fn first_rows(

@@ -51,7 +51,7 @@ pub(crate) use admin::{
     erasure::{messages_with_ids, published_locally, unidentified_rows},
     find::{Search, existing_ids},
     scan::{RowKey, Scan},
-    traces::{Holder, Traces},
+    traces::{Traces, Whose},
 };
 #[cfg(feature = "admin")]
 pub use admin::{
@@ -68,7 +68,7 @@ pub use database::InboxDatabase;
 pub use driver::begin::Begin;
 pub(crate) use driver::begin::{IDLE_MARGIN, MAX_LOCK_WAIT};
 pub(crate) use driver::checkout::Checkout;
-pub(crate) use driver::query::{Uncached, is_held_up, without_statement_cache};
+pub(crate) use driver::query::{Uncached, is_locked_out, without_statement_cache};
 pub use operations::counts::Unfinished;
 pub(crate) use operations::counts::{RowCounts, StoredBacklog, Tally};
 pub(crate) use operations::retention::{
@@ -81,7 +81,7 @@ pub(crate) use startup::inspect::{Finding, InspectOptions, Inspection, Severity}
 pub use startup::migrate::MigrationError;
 pub(crate) use startup::migrate::migrations;
 pub(crate) use startup::trial::trial_claim;
-pub(crate) use tables::claim::{AttemptCounts, ExistingClaim, FoundClaim, Head, StoredAs};
+pub(crate) use tables::claim::{AttemptCounts, ExistingClaim, FoundClaim, Head, StoredAs, Won};
 pub use tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup};
 pub(crate) use tables::consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 pub(crate) use tables::dead_letters::DeadLetterRows;
@@ -103,9 +103,8 @@ pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
 pub(crate) use tables::steps::{StepKey, StepLease, StepState, StepWrite};
 pub(crate) use tables::stored::{
-    Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, NewMessage, Notification,
-    REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredCopy, StoredKey, StoredRows, Subscriptions,
-    WaitingMessage,
+    Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, LeasedRow, NewMessage, Notification,
+    REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredKey, StoredRows, Subscriptions, WaitingMessage,
 };
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::blocking_session::BlockingSession;
@@ -119,7 +118,7 @@ pub use values::dead_letter::{
 pub use values::failure_text::FailureText;
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
-pub(crate) use values::permits::{MAX_PATIENCE, PermitRequest, Turn};
+pub(crate) use values::permits::{Grant, MAX_PATIENCE, PermitRequest};
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};
 pub(crate) use values::status::MessageStatus;
 pub(crate) use values::tenant::UNKNOWN_TENANT;
@@ -127,5 +126,6 @@ pub(crate) use values::unidentified::Recipients;
 #[cfg(feature = "admin")]
 pub use values::waiting_state::WaitingState;
 pub use worker::commit::{CommitOutcome, CommitRequest};
+pub use worker::config::SessionConfig;
 pub(crate) use worker::durability::{Replication, Server};
-pub use worker::session::{Session, SessionConfig};
+pub use worker::session::Session;

@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fmt;
 use std::iter::once;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::HandlerSpec;
 use inbox_core::__private::ProcessOne;
 use inbox_core::Envelope;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -24,10 +25,10 @@ use crate::backoff;
 use crate::context::{Context, SessionPurpose};
 use crate::db::{Content, FailureText, InboxDatabase, Received};
 use crate::dispatch::{Dispatcher, Identity};
-use crate::observe::Origin;
+use crate::origin::Origin;
 use crate::process::{
-    self, Cause, Connection, Fault, Finished, Group, History, Invalid, NoLookahead, Registered,
-    Retry,
+    self, Cause, Connection, Fault, Finished, Group, Invalid, MessageProgress, NoLookahead,
+    Registered, Retry,
 };
 use crate::routing::{Route, Target, Targets};
 use crate::settings::DIRECT;
@@ -36,8 +37,8 @@ use crate::wording::list;
 /// The maximum number of passes that ask for an immediate repeat, within one call.
 const MAX_REPEATS: u32 = 3;
 
-/// The number of unfinished messages whose history is kept between calls.
-const MAX_HISTORIES: usize = 4096;
+/// The number of unfinished messages whose progress is kept between calls.
+const MAX_UNFINISHED: usize = 4096;
 
 /// A handle for calling [`Inbox::process`](crate::Inbox::process) from other tasks, even while the inbox runs.
 ///
@@ -65,7 +66,7 @@ struct Shared<Db: InboxDatabase> {
     calls: TaskTracker,
     in_flight: InFlight,
     /// The failures that the database has not recorded, kept for the message's next call.
-    histories: Mutex<HashMap<Identity, History>>,
+    unfinished: Mutex<HashMap<Identity, MessageProgress>>,
 }
 
 impl<Db: InboxDatabase> Processor<Db> {
@@ -81,7 +82,7 @@ impl<Db: InboxDatabase> Processor<Db> {
             handlers,
             calls: TaskTracker::new(),
             in_flight: InFlight::default(),
-            histories: Mutex::default(),
+            unfinished: Mutex::default(),
         }))
     }
 
@@ -165,7 +166,9 @@ impl<Db: InboxDatabase> Shared<Db> {
             conn: Connection::new(&self.cx, SessionPurpose::Direct),
             route,
             content: received.content(),
-            is_redelivered: request.is_redelivered,
+            origin: Origin::Call {
+                is_redelivered: request.is_redelivered,
+            },
         };
         let mut outcome = Outcome::Ignored;
         for target in &targets {
@@ -178,36 +181,30 @@ impl<Db: InboxDatabase> Shared<Db> {
         Ok(outcome)
     }
 
-    /// Runs one consumer's part of a message, with the history of its earlier calls.
+    /// Runs one consumer's part of a message, with the progress of its earlier calls.
     async fn run(&self, call: &mut Call<'_, Db>, target: &Target<Db>) -> Outcome {
         let Target::Handler { subscriber, id, .. } = target else {
-            return call.run(target, &mut History::default()).await;
+            return call.run(target, &mut MessageProgress::default()).await;
         };
         let identity = (subscriber.handler.consumer.clone(), id.clone());
         let _in_flight = self.in_flight.enter(identity.clone()).await;
-        let mut history = self.histories().remove(&identity).unwrap_or_default();
-        let held = &subscriber.handler.counters.held;
-        history.held = Some(held.add(Some(id), None, Origin::Caller, Instant::now()));
-        let outcome = call.run(target, &mut history).await;
-        history.held = None;
+        let mut progress = self.unfinished.lock().remove(&identity).unwrap_or_default();
+        let (ages, now) = (&subscriber.handler.counters.ages, Instant::now());
+        progress.tracked = Some(ages.track(Some(id), None, now, now, false));
+        let outcome = call.run(target, &mut progress).await;
+        progress.tracked = None;
         match outcome {
             Outcome::Processed => self.dispatcher.breakers.record_direct(subscriber),
-            Outcome::Retry(_) if history.has_unwritten_state() || history.uncounted_tries > 0 => {
-                let mut histories = self.histories();
-                if histories.len() >= MAX_HISTORIES {
-                    histories.retain(|_, history| history.has_unwritten_state());
+            Outcome::Retry(_) if progress.has_unwritten_state() || progress.uncounted_tries > 0 => {
+                let mut unfinished = self.unfinished.lock();
+                if unfinished.len() >= MAX_UNFINISHED {
+                    unfinished.retain(|_, progress| progress.has_unwritten_state());
                 }
-                histories.insert(identity, history);
+                unfinished.insert(identity, progress);
             }
             _ => {}
         }
         outcome
-    }
-
-    fn histories(&self) -> MutexGuard<'_, HashMap<Identity, History>> {
-        self.histories
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn route(&self, source: Option<&str>) -> Result<&Route<Db>, ProcessError> {
@@ -261,7 +258,7 @@ impl InFlight {
     /// Waits until no other call has this message.
     async fn enter(&self, identity: Identity) -> InFlightGuard<'_> {
         loop {
-            let other_call = match self.lock().entry(identity.clone()) {
+            let other_call = match self.0.lock().entry(identity.clone()) {
                 Entry::Occupied(other) => other.get().clone(),
                 Entry::Vacant(free) => {
                     free.insert(CancellationToken::new());
@@ -271,15 +268,11 @@ impl InFlight {
             other_call.cancelled().await;
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Identity, CancellationToken>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        if let Some(ended) = self.0.lock().remove(&self.1) {
+        if let Some(ended) = self.0.0.lock().remove(&self.1) {
             ended.cancel();
         }
     }
@@ -290,22 +283,22 @@ struct Call<'a, Db: InboxDatabase> {
     conn: Connection<'a, Db>,
     route: &'a Route<Db>,
     content: Content<'a>,
-    is_redelivered: bool,
+    origin: Origin,
 }
 
 impl<Db: InboxDatabase> Call<'_, Db> {
     /// Makes passes for one consumer until the message is finished or has to wait.
-    async fn run(&mut self, target: &Target<Db>, history: &mut History) -> Outcome {
+    async fn run(&mut self, target: &Target<Db>, progress: &mut MessageProgress) -> Outcome {
         let handler = target.handler();
         let mut repeats = 0;
         loop {
             if let Err(why) = self.dispatcher.refresh_controls().await {
-                return Outcome::Retry(history.next_delay(why));
+                return Outcome::Retry(progress.next_delay(why));
             }
             if handler.is_some_and(|handler| self.dispatcher.is_paused(handler.spec.consumer)) {
                 return Outcome::Retry(self.conn.cx.settings.poll_interval);
             }
-            let why = match self.pass(target, history).await {
+            let why = match self.pass(target, progress).await {
                 Ok(Finished::Processed) => return Outcome::Processed,
                 Ok(Finished::Duplicate) => return Outcome::Duplicate,
                 Ok(Finished::DeadLetter(_) | Finished::Discarded) => {
@@ -322,7 +315,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 Ok(Finished::Parked | Finished::Stored) => Retry::IN_PROGRESS_ELSEWHERE,
                 Err(why) => why,
             };
-            let delay = history.next_delay(why);
+            let delay = progress.next_delay(why);
             match why.cause {
                 // The retry policy limits these.
                 Cause::Fault(Fault::Conflict) => _ = self.conn.cx.sleep(delay).await,
@@ -337,10 +330,13 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         self.route.explain(self.content.envelope, spec, invalid)
     }
 
-    async fn pass(&mut self, target: &Target<Db>, history: &mut History) -> process::Outcome {
+    async fn pass(
+        &mut self,
+        target: &Target<Db>,
+        progress: &mut MessageProgress,
+    ) -> process::Outcome {
         let (route, content, handler) = (self.route, self.content, target.handler());
-        let mut message = route.message(content, handler, history);
-        message.is_redelivered = self.is_redelivered;
+        let mut message = route.message(content, &self.origin, handler, progress);
         let outcome = match target {
             Target::Handler {
                 subscriber,
@@ -362,7 +358,7 @@ impl<Db: InboxDatabase> Call<'_, Db> {
         };
         self.conn.release();
         route
-            .message(content, handler, history)
+            .message(content, &self.origin, handler, progress)
             .report(target.id(), outcome);
         outcome
     }

@@ -22,7 +22,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         standbys: RecordedStandbys,
         read_at: Instant,
     ) {
-        let mut latest = self.controls.read_at();
+        let mut latest = self.controls.read_at.lock();
         if *latest > Some(read_at) {
             return;
         }
@@ -41,7 +41,7 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
 
     /// Applies those of `records` that belong to this process's consumers.
     pub(crate) fn apply_records(&self, mut records: Vec<ConsumerRow>, read_at: Instant) {
-        let lanes = &self.backlog.lanes;
+        let lanes = &self.due.lanes;
         records.retain(|row| lanes.iter().any(|lane| lane.name() == row.name));
         let paused = records.iter().filter(|row| row.paused_at.is_some());
         let paused = paused.map(|row| row.name.clone()).collect();
@@ -56,7 +56,8 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         let (cx, now) = (&self.cx, Instant::now());
         let is_fresh = || {
             self.controls
-                .read_at()
+                .read_at
+                .lock()
                 .is_some_and(|at| now < at + cx.settings.poll_interval)
         };
         if is_fresh() {

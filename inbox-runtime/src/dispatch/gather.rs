@@ -7,20 +7,20 @@ use inbox_core::MessageId;
 use smallvec::SmallVec;
 
 use super::dispatcher::{Dispatcher, Identity};
-use super::job::{Job, Status};
+use super::job::{Job, JobState};
 use super::order;
 use super::queue::{InFlightGuard, Ordered as _, Taken};
 use super::wait::Wait;
 use crate::context::Permit;
 use crate::db::InboxDatabase;
 use crate::process::Invalid;
-use crate::routing::{Subscriber, Target};
+use crate::routing::Subscriber;
 
 /// A worker's next unit of work.
 pub(super) enum Work<Db: InboxDatabase> {
     Group(JobGroup<Db>),
     Invalid(Taken<Job<Db>>, Invalid),
-    /// The job is not due, or is held.
+    /// The job is not due, or is deferred.
     Settle(Taken<Job<Db>>),
 }
 
@@ -47,7 +47,7 @@ pub(super) fn gather<Db: InboxDatabase>(
     worker: usize,
     mut job: Taken<Job<Db>>,
 ) -> Option<Work<Db>> {
-    if order::is_withdrawn(&job) {
+    if !order::start(&job) {
         return None;
     }
     if !job.check_due() {
@@ -62,19 +62,16 @@ pub(super) fn gather<Db: InboxDatabase>(
         if is_closed
             || matches!(job.target.handler(), Some(it) if dispatcher.is_paused(it.spec.consumer))
         {
-            job.status = Status::Held(Wait::Source(None));
+            job.state = JobState::Deferred(Wait::Source(None));
             return Some(Work::Settle(job));
         }
         if !dispatcher.breakers.admit(&mut job) {
             return Some(Work::Settle(job));
         }
     }
-    let (subscriber, id) = match &job.target {
-        Target::Handler { subscriber, id, .. } => (Arc::clone(subscriber), id.clone()),
-        Target::Unidentified(_, why) | Target::Unrouted(why) => {
-            let why = Invalid::clone(why);
-            return Some(Work::Invalid(job, why));
-        }
+    let (subscriber, id) = match job.target.taker() {
+        Ok(taker) => taker,
+        Err(why) => return Some(Work::Invalid(job, why)),
     };
     let mut group = JobGroup {
         is_fresh: job.is_fresh(),
@@ -135,12 +132,14 @@ impl<Db: InboxDatabase> JobGroup<Db> {
     fn offer(&mut self, dispatcher: &Dispatcher<Db>, job: Taken<Job<Db>>) {
         let limit = job.group_limit.unwrap_or(usize::MAX).min(self.limit);
         let fits = self.entries.len() < limit
-            && job.status == Status::Ready
+            && job.state == JobState::Ready
             && matches!(job.target.subscriber(), Some(own) if Arc::ptr_eq(own, &self.subscriber))
             && job.tenant() == self.tenant()
-            && !job.is_to_be_stored()
-            && !job.is_revoked();
-        if fits && let Some(id) = job.target.id().cloned() {
+            && !job.is_to_be_stored();
+        if fits
+            && job.start()
+            && let Some(id) = job.target.id().cloned()
+        {
             self.limit = limit;
             self.is_fresh &= job.is_fresh();
             let entry = enter(dispatcher, &self.subscriber, id, job);

@@ -23,7 +23,8 @@ use super::job::Job;
 use super::receipt::Receipt;
 use super::settle::{ack_ignored, nack_unrouted};
 use crate::db::{InboxDatabase, Received};
-use crate::process::{Invalid, Revocable as _, TransformError};
+use crate::origin::Origin;
+use crate::process::{Invalid, TransformError};
 use crate::routing::{Route, Target, Targets};
 use crate::task::{spawn, timeout};
 
@@ -41,7 +42,7 @@ impl<Db: InboxDatabase> Intake<Db> {
     pub(crate) fn new(dispatcher: &Arc<Dispatcher<Db>>, route: Arc<Route<Db>>) -> Self {
         let to_transform = route.format.has_transform().then(|| {
             let (sender, arrivals) = unbounded_channel();
-            // The shutdown waits for the slots of this task's deliveries.
+            // The shutdown waits for this task's deliveries.
             spawn(run(Arc::clone(dispatcher), Arc::clone(&route), arrivals));
             sender
         });
@@ -52,10 +53,11 @@ impl<Db: InboxDatabase> Intake<Db> {
         }
     }
 
-    pub(crate) fn accept(&self, mut received: Received, receipt: Receipt) {
+    pub(crate) fn accept(&self, mut received: Received, origin: Origin) {
+        let receipt = Receipt::new(origin);
         if let Some(task) = &self.to_transform {
             received.needs_transform = true;
-            if has_order(&receipt) {
+            if has_order(&receipt.origin) {
                 drop(task.send((received, receipt)));
             } else {
                 spawn(transform_alone(
@@ -72,7 +74,8 @@ impl<Db: InboxDatabase> Intake<Db> {
     }
 
     /// Accepts a row whose headers are corrupted, which can only be dead-lettered.
-    pub(crate) fn accept_unreadable(&self, received: Received, receipt: Receipt, problem: String) {
+    pub(crate) fn accept_unreadable(&self, received: Received, origin: Origin, problem: String) {
+        let receipt = Receipt::new(origin);
         let targets = SmallVec::inline([Target::unrouted(Invalid::UnreadableRow(problem))]);
         submit(&self.dispatcher, &self.route, received, receipt, targets);
     }
@@ -87,13 +90,13 @@ fn enqueue<Db: InboxDatabase>(
     formatted: Result<(), TransformError>,
 ) {
     let targets = match formatted {
-        Ok(()) => route.targets(&received, receipt.row.as_deref()),
+        Ok(()) => route.targets(&received, receipt.origin.row()),
         Err(error) => SmallVec::inline([Target::unrouted(Invalid::Untransformed(error))]),
     };
     if targets.is_empty() {
         let (cx, route) = (Arc::clone(&dispatcher.cx), Arc::clone(route));
-        // The prefetch bounds these tasks, and the shutdown waits for their slots.
-        spawn(ack_ignored(cx, route, receipt, received));
+        // The prefetch bounds these tasks, and the shutdown waits for their deliveries.
+        spawn(ack_ignored(cx, route, receipt.origin, received));
     } else {
         submit(dispatcher, route, received, receipt, targets);
     }
@@ -106,8 +109,8 @@ fn submit<Db: InboxDatabase>(
     mut receipt: Receipt,
     targets: Targets<Db>,
 ) {
-    receipt.jobs = targets.len();
-    // The last job gets the original. Only jobs may hold the receipt, because its last holder settles it.
+    receipt.unfinished_jobs = targets.len().into();
+    // The last job gets the original. Only jobs may share the receipt, because the last of them settles it.
     let copies = repeat_n((received, Arc::new(receipt)), targets.len());
     for ((received, receipt), target) in copies.zip(targets) {
         dispatcher.submit(Job::new(received, Arc::clone(route), receipt, target));
@@ -115,14 +118,9 @@ fn submit<Db: InboxDatabase>(
 }
 
 /// Returns `true` for a broker's delivery, and for a replayed one that has yet to be identified.
-fn has_order(receipt: &Receipt) -> bool {
-    match &receipt.row {
-        Some(row) => row
-            .kind
-            .unidentified()
-            .is_some_and(|it| it.dead_letter().is_some()),
-        None => receipt.is_from_broker(),
-    }
+fn has_order(origin: &Origin) -> bool {
+    let unidentified = origin.row().and_then(|row| row.kind.unidentified());
+    matches!(origin, Origin::Broker(_)) || unidentified.is_some_and(|it| it.dead_letter().is_some())
 }
 
 /// Transforms a request or a due row, which need not wait for a slow transform of another.
@@ -138,7 +136,7 @@ async fn transform_alone<Db: InboxDatabase>(
         .await
     {
         Some(formatted) => enqueue(&dispatcher, &route, received, receipt, formatted),
-        None => nack_unrouted(&route, vec![receipt]).await,
+        None => nack_unrouted(&route, [receipt]).await,
     }
 }
 
@@ -150,13 +148,9 @@ async fn run<Db: InboxDatabase>(
     let mut waiting = VecDeque::new();
     let transforming = transform(&dispatcher, &route, &mut arrivals, &mut waiting);
     dispatcher.cx.unless_stopped(transforming).await;
-    nack_unrouted(
-        &route,
-        waiting.into_iter().map(|(_, receipt)| receipt).collect(),
-    )
-    .await;
+    nack_unrouted(&route, waiting.into_iter().map(|(_, receipt)| receipt)).await;
     while let Some((_, receipt)) = arrivals.recv().await {
-        nack_unrouted(&route, vec![receipt]).await;
+        nack_unrouted(&route, [receipt]).await;
     }
 }
 
@@ -208,7 +202,7 @@ async fn transform<Db: InboxDatabase>(
             if !is_released
                 && let (Some(delay), Some(left)) = (delay, limit.checked_sub(since.elapsed()))
             {
-                held = Some((since, delay, route.unrouted.hold()));
+                held = Some((since, delay, route.unrouted.hold_source()));
                 running.push_front(start(
                     received.original.clone(),
                     Some((since, delay.min(left))),
@@ -236,6 +230,6 @@ async fn transform<Db: InboxDatabase>(
 /// has its place.
 fn hold_limit<Db: InboxDatabase>(route: &Route<Db>, receipt: &Receipt) -> Option<Duration> {
     let is_ordered = route.ordered_handlers().next().is_some();
-    let holds = is_ordered && receipt.row.is_none() && !receipt.is_revoked();
+    let holds = is_ordered && receipt.origin.row().is_none() && !receipt.origin.is_revoked();
     route.format.max_hold.filter(|_| holds)
 }

@@ -1,20 +1,19 @@
 //! A job is one consumer's part of a delivery.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::MessageId;
 use inbox_core::outbox::AfterDeadLetter;
 
-use super::queue::{Class, Hold, Ordered, OrderingKey, WorkerKind};
+use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
 use super::wait::{DeliveryFacts, Wait};
-use crate::db::{FailureText, InboxDatabase, Received, StoredKey};
-use crate::observe::{Origin, Setback};
+use crate::db::{Delay, FailureText, InboxDatabase, LeasedRow, Received, StoredKey};
+use crate::observe::Setback;
+use crate::origin::{Origin, Settlement};
 use crate::process::{
-    Cause, Fault, Finished, History, Invalid, LeasedRow, Message, Outcome, Registered, Retry,
-    Revocable as _,
+    Cause, Fault, Finished, Invalid, Message, MessageProgress, Order, Outcome, Registered, Retry,
 };
 use crate::routing::{Route, Target};
 
@@ -24,34 +23,66 @@ pub(crate) struct Job<Db: InboxDatabase> {
     pub(super) receipt: Arc<Receipt>,
     pub(crate) target: Target<Db>,
     pub(crate) ordering_key: Option<OrderingKey>,
-    /// The key of an inline delivery that later ones must not overtake.
-    kept_key: Option<StoredKey>,
-    /// Keeps those later ones waiting while the job is neither in the queue nor with a worker.
-    pub(super) hold: Option<Hold<Self>>,
-    /// Set if the job must be parked behind the rows of its key, with the number of later jobs that may go along.
-    pub(super) goes_behind: Option<usize>,
+    pub(crate) state: JobState,
+    pub(crate) progress: MessageProgress,
     /// The size of the largest group that the job may join. `None` for a [fresh](Self::is_fresh) job.
     pub(crate) group_limit: Option<usize>,
     /// Whether the message has waited for another try, wherever that was, or is replayed.
     is_retry: bool,
-    pub(crate) status: Status,
-    pub(crate) history: History,
+    /// Whether the handler asked for the delay after the last try.
+    is_wait_requested: bool,
     /// Belongs to [`breaker`](super::breaker).
     pub(super) is_probe: bool,
     /// Set if parking failed. The next pass parks the message instead of running its handler too early.
     pub(super) park_until: Option<Instant>,
 }
 
+/// What happens to a job next. `ARCHITECTURE.md` has a diagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Status {
+pub(crate) enum JobState {
+    /// It runs or is stored as soon as it has its turn.
     Ready,
-    Waiting {
-        until: Instant,
-        cause: Cause,
-    },
-    /// The job may not run now, for example because its consumer is paused. It asks again after this wait.
-    Held(Wait),
-    Finished,
+    /// A pass has asked for a retry.
+    Waiting { until: Instant, cause: Cause },
+    /// It may not run now, for example because its consumer is paused. It asks again after this wait.
+    Deferred(Wait),
+    /// The database has taken responsibility for the message, so it is acked.
+    Finished(Finished),
+}
+
+/// Returns what a new job does about its ordering `key`.
+fn first_order<Db: InboxDatabase>(
+    route: &Route<Db>,
+    origin: &Origin,
+    target: &Target<Db>,
+    key: Option<&str>,
+) -> Order {
+    let Some(row) = origin.row() else {
+        let is_inline = target
+            .id()
+            .and(target.handler())
+            .is_some_and(|it| !it.spec.is_stored());
+        let key = key.filter(|_| is_inline && route.has_order());
+        return key.map_or(Order::Free, |key| Order::Keeps(StoredKey::new(key)));
+    };
+    let asks_to_block = |handler: &Arc<Registered<Db>>| {
+        let spec = &handler.spec;
+        spec.consumer == row.consumer
+            && spec.order_by.is_some()
+            && spec.after_dead_letter == AfterDeadLetter::Block
+    };
+    let blocks = match target {
+        _ if !row.kind.may_block_key() => false,
+        Target::Handler { subscriber, .. } | Target::Unidentified(subscriber, _) => {
+            asks_to_block(&subscriber.handler)
+        }
+        Target::Unrouted(why) => {
+            !matches!(**why, Invalid::UnreadableRow(_)) && route.handlers().any(asks_to_block)
+        }
+    };
+    row.kind
+        .ordering_key()
+        .map_or(Order::Free, |_| Order::Head { blocks })
 }
 
 impl<Db: InboxDatabase> Job<Db> {
@@ -61,46 +92,41 @@ impl<Db: InboxDatabase> Job<Db> {
         receipt: Arc<Receipt>,
         target: Target<Db>,
     ) -> Self {
-        let row = receipt.row.as_deref();
-        let is_rerun = row.is_some_and(|row| row.kind.rerun().is_some());
-        let runs_alone = is_rerun || receipt.is_redelivered;
-        let mut history = History::default();
-        history.failing_since = receipt
-            .waited()
-            .and_then(|waited| receipt.at.checked_sub(waited));
-        let is_retry = match row {
-            Some(row) => row.is_retry,
+        let (origin, at) = (&receipt.origin, receipt.at);
+        let runs_alone = origin.rerun().is_some() || origin.is_redelivered();
+        let is_retry = match origin {
+            Origin::Row(lease) => lease.row().is_retry,
             // No retry waits at a broker. Its redeliveries follow a restart, and keep their order.
-            None => receipt.is_redelivered && !receipt.is_from_broker(),
+            Origin::Broker(_) => false,
+            Origin::Sender(_) | Origin::Call { .. } => origin.is_redelivered(),
         };
         let key = target
             .subscriber()
             .and_then(|it| route.ordering_key(received.envelope(), target.id(), it));
         let ordering_key = key.as_deref().map(OrderingKey::of);
-        let is_inline = target.handler().is_some_and(|it| !it.spec.is_stored());
-        let keeps_key = is_inline && target.id().is_some() && row.is_none() && route.has_order();
-        let kept_key = key.as_deref().filter(|_| keeps_key).map(StoredKey::new);
-        let origin = match row {
-            Some(row) => Origin::Row(row.age),
-            None if receipt.is_from_broker() => Origin::Broker,
-            None => Origin::Caller,
-        };
+        let mut progress = MessageProgress::default();
+        progress.order = first_order(&route, origin, &target, key.as_deref());
+        progress.failing_since = origin.waited().and_then(|waited| at.checked_sub(waited));
         let counters = target.handler().map_or(&route.unrouted, |it| &it.counters);
-        let key = ordering_key.map(|it| it.0);
-        history.held = Some(counters.held.add(target.id(), key, origin, receipt.at));
+        let (key, is_from_broker) = (
+            ordering_key.map(|it| it.0),
+            matches!(origin, Origin::Broker(_)),
+        );
+        let tracked = counters
+            .ages
+            .track(target.id(), key, at, receipt.since(), is_from_broker);
+        progress.tracked = Some(tracked);
         Self {
-            status: Status::Ready,
+            state: JobState::Ready,
             ordering_key,
-            kept_key,
-            hold: None,
-            goes_behind: None,
             group_limit: runs_alone.then_some(1),
             is_retry,
+            is_wait_requested: false,
             received,
             route,
             receipt,
             target,
-            history,
+            progress,
             is_probe: false,
             park_until: None,
         }
@@ -108,21 +134,13 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Lends the job to [`process`](crate::process).
     pub(crate) fn message(&mut self) -> Message<'_> {
-        let (created_at, blocks_ordering_key) = (self.created_at(), self.blocks_ordering_key());
-        let (row, handler) = (self.receipt.row.as_deref(), self.target.handler());
+        let (created_at, content) = (self.created_at(), self.received.content());
+        let (origin, handler) = (&self.receipt.origin, self.target.handler());
         Message {
             created_at,
-            row,
-            rerun: row.and_then(|row| row.kind.rerun()),
-            blocks_ordering_key,
-            kept_key: self.kept_key.as_ref().filter(|_| !self.history.is_early),
-            is_redelivered: self.receipt.is_redelivered,
-            earlier_deliveries: self.receipt.earlier_deliveries,
-            is_from_broker: self.receipt.is_from_broker(),
-            revocation: Some(&*self.receipt),
             ..self
                 .route
-                .message(self.received.content(), handler, &mut self.history)
+                .message(content, origin, handler, &mut self.progress)
         }
     }
 
@@ -134,33 +152,46 @@ impl<Db: InboxDatabase> Job<Db> {
         }
     }
 
-    /// Returns the key under which later deliveries wait for this one.
-    pub(super) fn kept_key(&self) -> Option<&StoredKey> {
-        self.kept_key.as_ref().filter(|_| !self.history.is_early)
-    }
-
-    fn blocks_ordering_key(&self) -> bool {
-        let Some(row) = self.row().filter(|row| row.kind.may_block_key()) else {
-            return false;
-        };
-        let asks_to = |handler: &Arc<Registered<Db>>| {
-            let spec = &handler.spec;
-            spec.consumer == row.consumer
-                && spec.order_by.is_some()
-                && spec.after_dead_letter == AfterDeadLetter::Block
-        };
-        match &self.target {
-            Target::Handler { subscriber, .. } | Target::Unidentified(subscriber, _) => {
-                asks_to(&subscriber.handler)
-            }
-            Target::Unrouted(why) => {
-                !matches!(**why, Invalid::UnreadableRow(_)) && self.route.handlers().any(asks_to)
-            }
-        }
+    pub(crate) fn origin(&self) -> &Origin {
+        &self.receipt.origin
     }
 
     pub(super) fn row(&self) -> Option<&LeasedRow> {
-        self.receipt.row.as_deref()
+        self.origin().row()
+    }
+
+    /// Records that a worker, or the task that stores messages, has picked up the job. Returns `false` if it is revoked.
+    pub(crate) fn start(&self) -> bool {
+        // This comes first, because a lease can be shed until it is started.
+        if let Origin::Row(lease) = self.origin() {
+            lease.start();
+        }
+        !self.origin().is_revoked()
+    }
+
+    /// Returns when the message began to wait. A broker's may have failed in an earlier delivery.
+    pub(super) fn since(&self) -> Instant {
+        match (self.origin(), self.progress.failing_since) {
+            (Origin::Broker(_), Some(failing_since)) => failing_since.min(self.receipt.at),
+            _ => self.receipt.since(),
+        }
+    }
+
+    /// Describes a wait in the database after the last try.
+    pub(super) const fn delay(&self, time: Duration) -> Delay {
+        Delay {
+            time,
+            is_requested: self.is_wait_requested,
+        }
+    }
+
+    /// Returns the settlement of a finished job.
+    pub(super) fn finish(&self) -> Settlement {
+        let is_processed = self.state == JobState::Finished(Finished::Processed);
+        match self.target.handler().zip(self.row()) {
+            Some((handler, row)) if is_processed && handler.marks_done(row) => Settlement::Done,
+            _ => Settlement::Finish,
+        }
     }
 
     /// Returns `true` if the message has just been routed or identified, and no row records that yet.
@@ -184,10 +215,10 @@ impl<Db: InboxDatabase> Job<Db> {
             || (self.target.id().is_none() && self.row().is_none())
     }
 
-    /// Returns `true` if the job is for a stored handler or goes behind other rows, and is not in the database yet.
+    /// Returns `true` if the job is for a stored handler or is parked behind other rows, and is not in the database yet.
     pub(super) fn is_to_be_stored(&self) -> bool {
         let is_stored = self.target.handler().is_some_and(|it| it.spec.is_stored());
-        (is_stored && self.is_new()) || self.goes_behind.is_some()
+        (is_stored && self.is_new()) || matches!(self.progress.order, Order::Parks { .. })
     }
 
     /// Returns `true` if an inline handler of its consumer may have an earlier delivery of its key in the queue.
@@ -206,25 +237,20 @@ impl<Db: InboxDatabase> Job<Db> {
 
     /// Returns `true` if an earlier pass left state that is not in the database yet.
     pub(super) const fn has_pending_writes(&self) -> bool {
-        self.park_until.is_some() || self.history.has_unwritten_state()
-    }
-
-    /// Returns `true` if the delivery can no longer be settled, so that its source sends another.
-    pub(crate) fn is_revoked(&self) -> bool {
-        self.receipt.is_revoked()
+        self.park_until.is_some() || self.progress.has_unwritten_state()
     }
 
     /// Ends the job's wait if it is over. Returns `true` if the job is ready.
     pub(crate) fn check_due(&mut self) -> bool {
-        match self.status {
-            Status::Waiting { until, .. } if until > Instant::now() => {}
-            Status::Waiting { .. } | Status::Held(_) => self.status = Status::Ready,
-            Status::Ready | Status::Finished => {}
+        match self.state {
+            JobState::Waiting { until, .. } if until > Instant::now() => {}
+            JobState::Waiting { .. } | JobState::Deferred(_) => self.state = JobState::Ready,
+            JobState::Ready | JobState::Finished(_) => {}
         }
-        self.status == Status::Ready
+        self.state == JobState::Ready
     }
 
-    /// Shows operators why the job must be tried again. This precedes parking, which passes its age on to the row.
+    /// Records why the job must be tried again. This precedes parking, which passes the reason on to the row.
     pub(super) fn observe(&mut self, outcome: Outcome) {
         let Err(Retry { cause, after }) = outcome else {
             return;
@@ -233,7 +259,7 @@ impl<Db: InboxDatabase> Job<Db> {
             Cause::Requeue | Cause::Regroup(_) | Cause::Behind(_) | Cause::Draining => return,
             // Without an error in its row, a job that every deploy interrupts would always be in its first run.
             Cause::Aborted => {
-                self.history.last_error = Some(FailureText::new("a shutdown aborted the handler"));
+                self.progress.last_error = Some(FailureText::new("a shutdown aborted the handler"));
                 Setback::Failed
             }
             Cause::InProgressElsewhere => Setback::RunsElsewhere,
@@ -248,51 +274,39 @@ impl<Db: InboxDatabase> Job<Db> {
             }
             _ => Setback::Failed,
         };
-        let history = &self.history;
-        if let Some(held) = &history.held {
-            let delay = after.unwrap_or_default();
-            held.record_retry(
-                setback,
-                delay,
-                history.failing_since,
-                history.last_error.as_ref(),
-            );
+        self.is_wait_requested = setback == Setback::Requested;
+        if let Some(tracked) = &self.progress.tracked {
+            let (delay, error) = (after.unwrap_or_default(), self.progress.last_error.as_ref());
+            tracked.record_retry(setback, delay, Some(self.since()), error);
         }
     }
 
-    /// Counts and logs an outcome, and sets the status accordingly.
+    /// Counts and logs an outcome, and sets the state accordingly.
     pub(crate) fn record(&mut self, id: Option<&MessageId>, outcome: Outcome) {
         self.message().report(id, outcome);
-        if let Some(held) = &mut self.history.held {
+        if let Some(tracked) = &mut self.progress.tracked {
             match outcome {
-                Ok(Finished::Parked) => held.record_parked(),
-                _ => held.is_finished = outcome.is_ok(),
+                Ok(Finished::Parked) => tracked.record_parked(),
+                _ => tracked.is_finished = outcome.is_ok(),
             }
         }
-        let Err(retry @ Retry { cause, .. }) = outcome else {
-            return self.status = Status::Finished;
+        let retry @ Retry { cause, .. } = match outcome {
+            Ok(finished) => return self.state = JobState::Finished(finished),
+            Err(retry) => retry,
         };
         let delay = match cause {
             Cause::Requeue => return,
             Cause::Regroup(limit) => return self.group_limit = Some(limit),
-            Cause::Behind(followers) => return self.goes_behind = Some(followers),
+            Cause::Behind(followers) => return self.progress.order.park(followers),
             Cause::Draining if self.facts().is_out_of_time(&self.route.capabilities) => {
-                return self.goes_behind = Some(usize::MAX);
+                return self.progress.order.park(usize::MAX);
             }
-            _ => self.history.next_delay(retry),
+            _ => self.progress.next_delay(retry),
         };
         let until = Instant::now() + delay;
-        self.status = Status::Waiting { until, cause };
+        self.state = JobState::Waiting { until, cause };
         self.group_limit = Some(1);
         self.is_retry = true;
-    }
-
-    /// Makes a finished job run again, because its outcome may not be durable.
-    pub(super) fn reopen(&mut self) {
-        if let Some(row) = self.row() {
-            row.is_done.store(false, Relaxed);
-        }
-        self.record(None, Err(Retry::UNKNOWN_COMMIT));
     }
 
     /// Returns how long a finished job may wait for its ack. Even a late one gets a chance, or it would never finish.
@@ -308,8 +322,8 @@ impl<Db: InboxDatabase> Job<Db> {
         let (is_row, has_id) = (self.row().is_some(), self.target.id().is_some());
         DeliveryFacts {
             age: self.receipt.at.elapsed(),
-            earlier_deliveries: self.receipt.earlier_deliveries,
-            is_in_the_way: self.receipt.slot.is_scarce(),
+            earlier_deliveries: self.origin().earlier_deliveries(),
+            is_in_the_way: self.origin().is_in_the_way(),
             has_pending_writes: self.has_pending_writes(),
             is_row,
             is_invalid: !has_id,

@@ -4,16 +4,15 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use inbox_core::MessageId;
-use inbox_core::adapter::{Disposition, Peer, Settle, SettleToken};
+use inbox_core::adapter::{Disposition, Settle, SettleToken};
 use smallvec::SmallVec;
 
 use super::dispatcher::Dispatcher;
-use super::job::{Job, Status};
+use super::job::{Job, JobState};
 use super::order;
 use super::queue::Taken;
 use super::receipt::Receipt;
@@ -23,9 +22,10 @@ use crate::context::{Context, SessionPurpose};
 use crate::db::{FailureText, InboxDatabase, Received, RowKind, Server};
 use crate::log_limit::log_limited;
 use crate::observe::FailPoint;
+use crate::origin::{Origin, Settlement};
 use crate::process::{
-    Cause, Connection, Fault, Finished, Invalid, Outcome, Retry, Revocable as _, park,
-    park_unidentified, route_row,
+    Cause, Connection, Fault, Finished, Invalid, Order, Outcome, Retry, park, park_unidentified,
+    route_row,
 };
 use crate::routing::Route;
 
@@ -49,21 +49,20 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         }
     }
 
-    /// Acts on the status of each job.
+    /// Acts on the state of each job.
     pub(crate) async fn settle(&mut self, jobs: impl IntoIterator<Item = Taken<Job<Db>>>) {
         let Dispatcher {
             cx, queue, delayed, ..
         } = self.dispatcher;
         let (mut requeued, mut nacked) = (Vec::new(), Vec::new());
         let max_in_memory = cx.settings.retry.max_delay_in_memory;
-        for mut job in jobs {
-            let wait = match job.status {
-                Status::Finished => {
-                    job.hold = None;
+        for job in jobs {
+            let wait = match job.state {
+                JobState::Finished(_) => {
                     self.finished.push(job.release());
                     continue;
                 }
-                Status::Waiting { until, cause } => {
+                JobState::Waiting { until, cause } => {
                     let delay = until.saturating_duration_since(Instant::now());
                     wait_for(
                         cause,
@@ -73,15 +72,15 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                         max_in_memory,
                     )
                 }
-                Status::Held(wait) => wait,
-                Status::Ready => {
+                JobState::Deferred(wait) => wait,
+                JobState::Ready => {
                     requeued.push(job);
                     continue;
                 }
             };
             let job = order::leave(job, wait);
             match wait {
-                Wait::Source(delay) => nacked.push((job, delay)),
+                Wait::Source(delay) => nacked.push((job.release(), delay)),
                 Wait::Memory(delay) => delayed.push(job, delay),
             }
         }
@@ -117,7 +116,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 "the standbys did not confirm a commit; its messages will be retried"
             );
             for mut job in jobs {
-                job.reopen();
+                job.record(None, Err(Retry::UNKNOWN_COMMIT));
                 queue.push(job);
             }
         };
@@ -129,13 +128,10 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         job.observe(outcome);
         self.dispatcher.breakers.record(job, outcome);
         // The key of a row that came too early has a new head, which may be older than the polls' position.
-        if job.history.is_early
-            && job
-                .row()
-                .is_some_and(|row| row.kind.ordering_key().is_some())
-        {
-            self.dispatcher.backlog.needs_full_poll.raise();
-            self.dispatcher.backlog.scheduled.notify_one();
+        let row_key = job.row().and_then(|row| row.kind.ordering_key());
+        if matches!(job.progress.order, Order::Left) && row_key.is_some() {
+            self.dispatcher.due.needs_full_poll.raise();
+            self.dispatcher.due.scheduled.notify_one();
         }
         match self.parking_delay(job, outcome) {
             Some(delay) => self.park(job, id, delay).boxed().await,
@@ -155,16 +151,10 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         let Some(subscriber) = job.target.subscriber().cloned() else {
             return;
         };
-        let outcome = park(
-            &mut self.conn,
-            &subscriber.handler,
-            job.message(),
-            id,
-            delay,
-        )
-        .await;
+        let (handler, age, wait) = (&subscriber.handler, job.since().elapsed(), job.delay(delay));
+        let outcome = park(&mut self.conn, handler, job.message(), id, age, wait).await;
         match outcome {
-            Ok(_) => self.dispatcher.backlog.scheduled.notify_one(),
+            Ok(_) => self.dispatcher.due.scheduled.notify_one(),
             Err(Retry::ALONE) => {}
             Err(_) => job.park_until = Instant::now().checked_add(delay),
         }
@@ -178,8 +168,8 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             Ok(true) => {
                 // The message is counted by the rows that it still has.
                 breakers.record(&mut job, Ok(Finished::Parked));
-                job.status = Status::Finished;
-                self.dispatcher.backlog.scheduled.notify_one();
+                job.state = JobState::Finished(Finished::Parked);
+                self.dispatcher.due.scheduled.notify_one();
                 return self.settle([job]).await;
             }
             Ok(false) => self.finish_invalid(&mut job, &invalid).await,
@@ -191,7 +181,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             let route = Arc::clone(&job.route);
             outcome =
                 park_unidentified(&mut self.conn, &job.message(), &route.recipients, delay).await;
-            self.dispatcher.backlog.scheduled.notify_one();
+            self.dispatcher.due.scheduled.notify_one();
         }
         job.record(None, outcome);
         self.settle([job]).await;
@@ -199,7 +189,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     async fn finish_invalid(&mut self, job: &mut Job<Db>, invalid: &Invalid) -> Outcome {
         let text = job.explain(invalid);
-        if let (Peer::Sender, Invalid::NoId(problem)) = (job.receipt.peer, invalid) {
+        if let (Origin::Sender(request), Invalid::NoId(problem)) = (job.origin(), invalid) {
             // Nobody may read the sender's response, so the problem is also logged.
             log_limited!(
                 warn,
@@ -208,16 +198,14 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                 problem = text.masked(),
                 "a message was rejected"
             );
-            job.receipt
-                .settle
-                .reject(&job.receipt.token, problem.to_string());
+            request.settle.reject(&request.token, problem.to_string());
             return Err(Retry::REJECTED);
         }
-        job.history.last_error = Some(text.clone());
+        job.progress.last_error = Some(text.clone());
         let Dispatcher { cx, breakers, .. } = self.dispatcher;
         let delay = match invalid {
             Invalid::Untransformed(error) => {
-                error.postpone(cx, &job.route.source, job.receipt.waited())
+                error.postpone(cx, &job.route.source, job.origin().waited())
             }
             _ => None,
         };
@@ -251,18 +239,19 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
     }
 }
 
-/// Deliveries whose last job has ended. Closing a receipt consumes it, so each delivery is settled once.
-type Closed<Db> = SmallVec<(Arc<Route<Db>>, Receipt, Disposition), 1>;
+/// A delivery or a row whose last job has ended. Settling consumes its origin, so each is settled once.
+type Closed<Db> = (Arc<Route<Db>>, Origin, Settlement);
 
 /// Acks and removes jobs whose outcomes are durable.
 async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
     let closed = jobs.drain(..).filter_map(|job| {
-        let (receipt, disposition) = job.receipt.close(Disposition::Ack)?;
-        if disposition == Disposition::Ack {
+        let settlement = job.finish();
+        let (origin, settlement) = job.receipt.close(settlement)?;
+        if !settlement.is_release() {
             let id = job.received.envelope().id.as_deref().unwrap_or_default();
             cx.hook.reach(FailPoint::BeforeAck, id);
         }
-        Some((job.route, receipt, disposition))
+        Some((job.route, origin, settlement))
     });
     let closed = closed.collect();
     send_all(closed).await;
@@ -271,14 +260,11 @@ async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
 /// Asks the sources to deliver these messages again. Returns the number of jobs.
 pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Duration>) -> usize {
     let count = jobs.len();
-    let closed = jobs.into_iter().filter_map(|mut job| {
-        if let (Some(error), Some(row)) = (job.history.last_error.take(), job.row()) {
-            row.last_error.get_or_init(|| error);
-            row.is_wait_requested
-                .store(job.history.is_wait_requested(), Relaxed);
-        }
-        let (receipt, disposition) = job.receipt.close(Disposition::Nack { delay })?;
-        Some((job.route, receipt, disposition))
+    let closed = jobs.into_iter().filter_map(|job| {
+        let delay = delay.map(|time| job.delay(time));
+        let error = job.progress.last_error;
+        let (origin, settlement) = job.receipt.close(Settlement::Release { delay, error })?;
+        Some((job.route, origin, settlement))
     });
     let closed = closed.collect();
     send_all(closed).await;
@@ -288,18 +274,11 @@ pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Du
 /// Nacks deliveries that have no jobs yet.
 pub(super) async fn nack_unrouted<Db: InboxDatabase>(
     route: &Arc<Route<Db>>,
-    receipts: Vec<Receipt>,
+    receipts: impl IntoIterator<Item = Receipt>,
 ) {
-    let live = receipts.into_iter().filter(|receipt| !receipt.is_revoked());
-    let closed = live
-        .map(|receipt| {
-            (
-                Arc::clone(route),
-                receipt,
-                Disposition::Nack { delay: None },
-            )
-        })
-        .collect();
+    let live = receipts.into_iter().filter(|it| !it.origin.is_revoked());
+    let closed = live.map(|it| (Arc::clone(route), it.origin, Settlement::UNTRIED));
+    let closed = closed.collect();
     send_all(closed).await;
 }
 
@@ -307,24 +286,30 @@ pub(super) async fn nack_unrouted<Db: InboxDatabase>(
 pub(super) async fn ack_ignored<Db: InboxDatabase>(
     cx: Arc<Context<Db>>,
     route: Arc<Route<Db>>,
-    receipt: Receipt,
+    origin: Origin,
     received: Received,
 ) {
     let id = received.envelope().id.as_deref().unwrap_or_default();
     cx.hook.reach(FailPoint::BeforeAck, id);
-    send_all(SmallVec::inline([(route, receipt, Disposition::Ack)])).await;
+    send_all(SmallVec::inline([(route, origin, Settlement::Finish)])).await;
 }
 
-/// Makes one call for each run of deliveries from the same assignment.
-async fn send_all<Db: InboxDatabase>(closed: Closed<Db>) {
-    let mut closed = closed.into_iter().peekable();
-    while let Some((route, first, disposition)) = closed.next() {
+/// Ends the leases of rows, and makes one call for each run of deliveries from the same assignment.
+async fn send_all<Db: InboxDatabase>(closed: SmallVec<Closed<Db>, 1>) {
+    let deliveries = closed
+        .into_iter()
+        .filter_map(|(route, origin, settlement)| {
+            let (delivery, disposition) = origin.settle(settlement)?;
+            Some((route, delivery, disposition))
+        });
+    let mut deliveries = deliveries.peekable();
+    while let Some((route, first, disposition)) = deliveries.next() {
         let settle = &first.settle;
         let mut dispositions = vec![(first.token, disposition)];
         // Their prefetch slots stay taken until the broker responds.
         let mut slots = Vec::new();
         while let Some((_, next, disposition)) =
-            closed.next_if(|(_, next, _)| Arc::ptr_eq(&next.settle, settle))
+            deliveries.next_if(|(_, next, _)| Arc::ptr_eq(&next.settle, settle))
         {
             dispositions.push((next.token, disposition));
             slots.push(next.slot);

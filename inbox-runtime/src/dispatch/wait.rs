@@ -23,7 +23,7 @@ pub(super) struct DeliveryFacts {
     pub(super) earlier_deliveries: u32,
     /// Whether its source is short of room for other deliveries.
     pub(super) is_in_the_way: bool,
-    /// Whether this process holds state that a nack would lose.
+    /// Whether this process has state that a nack would lose.
     pub(super) has_pending_writes: bool,
     /// Whether it was leased from the database.
     pub(super) is_row: bool,
@@ -35,7 +35,7 @@ pub(super) struct DeliveryFacts {
 
 /// Returns `true` if a message spends the `delay` before a retry in the database, and its delivery is acked.
 ///
-/// This is asked only when its pass has just ended, while its copies are still held back.
+/// This is asked only when its pass has just ended, while its copies still wait for it.
 pub(super) fn must_park(
     cause: Cause,
     delay: Duration,

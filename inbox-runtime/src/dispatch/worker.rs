@@ -68,7 +68,7 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let is_stopped =
             || route.closed.is_cancelled() || dispatcher.is_paused(handler.spec.consumer);
         let may_start = &|| must_run || !(guard.has_opened() || is_stopped());
-        let lookahead = &mut Reservation {
+        let lookahead = &mut NextGroup {
             dispatcher,
             worker: self.number,
             next: &mut self.next,
@@ -122,13 +122,13 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
 }
 
 /// Reserves a worker's next group while the current one commits.
-struct Reservation<'w, Db: InboxDatabase> {
+struct NextGroup<'w, Db: InboxDatabase> {
     dispatcher: &'w Dispatcher<Db>,
     worker: usize,
     next: &'w mut Option<JobGroup<Db>>,
 }
 
-impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
+impl<Db: InboxDatabase> Lookahead for NextGroup<'_, Db> {
     fn reserve(&mut self) -> Option<GroupClaims<'_>> {
         let Dispatcher { cx, queue, .. } = self.dispatcher;
         let job = queue.try_take(self.worker)?;
@@ -159,20 +159,11 @@ impl<Db: InboxDatabase> Lookahead for Reservation<'_, Db> {
             ToClaim {
                 key,
                 content: entry.job.received.content(),
-                row: entry.job.row(),
-                kept_key: entry.job.kept_key(),
+                origin: entry.job.origin(),
+                order: &entry.job.progress.order,
             }
         });
-        let is_from_broker = next
-            .entries
-            .iter()
-            .all(|it| it.job.receipt.is_from_broker());
-        Some(claims(
-            cx,
-            handler,
-            messages,
-            next.is_fresh && is_from_broker,
-        ))
+        Some(claims(cx, handler, messages, next.is_fresh))
     }
 
     fn cancel(&mut self) {

@@ -5,7 +5,7 @@
 use inbox_core::__internal::with_causes;
 use sqlx::Pool;
 
-use crate::connection::{STATEMENT_LIMIT, pool_like, with_timeout};
+use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::InboxDatabase;
 
 /// PostgreSQL also counts a transaction when an idle session catches up with changes to the catalog.
@@ -20,7 +20,8 @@ pub(crate) async fn has_hooks<Db: InboxDatabase>(
     if Db::is_behind_pooler(statements) {
         return false;
     }
-    let probing = probe(pool_like(pool, 1));
+    let options = pool.options().clone().min_connections(0).max_connections(1);
+    let probing = probe(options.connect_lazy_with(Clone::clone(&*pool.connect_options())));
     match with_timeout(STATEMENT_LIMIT, "the check", probing).await {
         Ok(false) => return false,
         Ok(true) => {

@@ -10,7 +10,7 @@ use sqlx::Pool;
 
 use crate::connection::{Checkout, startup_error, with_timeout};
 use crate::db::{
-    Finding, InboxDatabase, InspectOptions, Inspection, Severity, is_held_up, trial_claim,
+    Finding, InboxDatabase, InspectOptions, Inspection, Severity, is_locked_out, trial_claim,
 };
 use crate::observe::Clock;
 
@@ -53,7 +53,7 @@ async fn try_transaction<Db: InboxDatabase>(
     let mut conn = Checkout::with_own_limits(pool).await?;
     match Db::try_transaction(conn.get(), statements).await {
         Ok(None) => conn.finish().await.and(Ok(None)),
-        Err(error) if is_held_up::<Db>(&error) => Ok(Some(Finding::problem(format!(
+        Err(error) if is_locked_out::<Db>(&error) => Ok(Some(Finding::problem(format!(
             "a trial transaction did not finish: {}",
             startup_error::<Db>(&error)
         )))),

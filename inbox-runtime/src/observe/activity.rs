@@ -2,10 +2,10 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::__internal::StoredId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -147,13 +147,11 @@ impl ActivityTracker {
             message_id: message.map(|it| it.id().to_owned()),
             tenant: message.and_then(StoredId::tenant).map(str::to_owned),
         };
-        let last = self.last_error.lock();
-        *last.unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), error));
+        *self.last_error.lock() = Some((Instant::now(), error));
     }
 
     pub(super) fn last_error(&self) -> Option<LastError> {
-        let last = self.last_error.lock();
-        let (at, error) = last.unwrap_or_else(PoisonError::into_inner).clone()?;
+        let (at, error) = self.last_error.lock().clone()?;
         (at.elapsed() < ERROR_LIFETIME).then_some(error)
     }
 }

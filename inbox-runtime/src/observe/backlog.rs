@@ -1,9 +1,9 @@
 //! The latest count of a source's backlog: the messages that are neither acknowledged nor delayed at the broker.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use inbox_core::adapter::QueueDepth;
+use parking_lot::Mutex;
 
 /// One process's view of a backlog. The total is the freshest `at_broker` plus the `prefetched` of every process.
 #[derive(Debug, Clone, Copy)]
@@ -27,7 +27,7 @@ struct Sample {
 
 impl BacklogTracker {
     pub(crate) fn record(&self, depth: QueueDepth, unsettled: usize) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Sample {
+        *self.0.lock() = Some(Sample {
             depth,
             unsettled,
             at: Instant::now(),
@@ -55,6 +55,6 @@ impl BacklogTracker {
     }
 
     fn sample(&self) -> Option<Sample> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }

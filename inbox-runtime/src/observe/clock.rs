@@ -5,8 +5,9 @@
 //! matter which estimate is correct, because the one that timestamped the row is among them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
 
 pub(crate) struct Clock {
     /// The shortest period for which an estimate counts. Rows with a longer retention use theirs.
@@ -29,7 +30,7 @@ impl Clock {
 
     /// Records the database's current time. Warns if it jumped or differs from the local clock.
     pub(crate) fn record(&self, now: SystemTime) {
-        let readings = &mut *self.lock();
+        let readings = &mut *self.readings.lock();
         let jump = readings.add(now, self.start.elapsed());
         let ahead = seconds(now) - seconds(SystemTime::now());
         let differed = std::mem::replace(&mut readings.differ, is_large(ahead));
@@ -51,13 +52,9 @@ impl Clock {
     /// Returns the time before which rows are older than `age` according to every estimate.
     pub(crate) fn cutoff(&self, age: Duration) -> SystemTime {
         let period = age.max(self.retention);
-        let earliest = self.lock().earliest(self.start.elapsed(), period);
+        let earliest = self.readings.lock().earliest(self.start.elapsed(), period);
         let cutoff = earliest.min(SystemTime::now()).checked_sub(age);
         cutoff.unwrap_or(UNIX_EPOCH)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Readings> {
-        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,21 +1,21 @@
 //! Counters for message outcomes, and the alerts that they raise.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use inbox_core::__internal::StoredId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::activity::ActivityTracker;
+use super::ages::Ages;
 use super::alerts::{AlertDetail, AlertKind, Alerts};
 use super::event::Event;
 use super::failing::Failures;
-use super::held::HeldMessages;
 use super::ignored::IgnoredTypes;
 use super::metrics::Meters;
-use super::throttle::Throttle;
 use crate::db::DeadLetterReason;
 
 /// The number of consecutive unknown commits that raises an alert.
@@ -35,7 +35,7 @@ const STREAK_LIFETIME: Duration = Duration::from_mins(15);
 type Wording = (&'static str, Option<&'static str>, Option<&'static str>);
 
 const IS_STALLED: Wording = ("got no confirmation of its last ten commits", None, None);
-const IS_HELD: Wording = (
+const IS_SOURCE_HELD: Wording = (
     "is held to keep its order",
     Some("it waits until a failing transform succeeds or reaches its `max_hold`"),
     Some("to dead-letter the message now, run `inbox consumers close-breaker CONSUMER`"),
@@ -135,15 +135,13 @@ pub(crate) struct Counters {
     pub(crate) activity: ActivityTracker,
     /// The alerts about this handler or source.
     pub(crate) alerts: Alerts,
-    pub(crate) held: Arc<HeldMessages>,
+    pub(crate) ages: Arc<Ages>,
     pub(super) ignored: IgnoredTypes,
     failures: Failures,
     setbacks: Mutex<Option<Setbacks>>,
     unknown_in_a_row: Level,
     pub(crate) open_breakers: Level,
     holds: Level,
-    /// Limits how often a long-failing message is logged as an error.
-    pub(crate) alarm: Throttle,
 }
 
 /// A series of setbacks during which the handler has finished no message.
@@ -156,9 +154,9 @@ struct Setbacks {
 }
 
 /// A delivery that holds up its source.
-pub(crate) struct Hold<'c>(&'c Level);
+pub(crate) struct SourceHold<'c>(&'c Level);
 
-impl Drop for Hold<'_> {
+impl Drop for SourceHold<'_> {
     fn drop(&mut self) {
         self.0.decrement();
     }
@@ -184,7 +182,7 @@ impl Counters {
             events: Default::default(),
             activity: ActivityTracker::new(),
             meters: Meters::new(consumer.unwrap_or_default()),
-            held: Arc::default(),
+            ages: Arc::default(),
             ignored: IgnoredTypes::default(),
             failures: Failures::default(),
             setbacks: Mutex::default(),
@@ -193,8 +191,7 @@ impl Counters {
                 ..level(AlertKind::CommitsStalled, ALERT_THRESHOLD, IS_STALLED)
             },
             open_breakers: level(AlertKind::BreakerOpen, 1, is_open),
-            holds: level(AlertKind::SourceHeld, 1, IS_HELD),
-            alarm: Throttle::new(Duration::from_mins(1)),
+            holds: level(AlertKind::SourceHeld, 1, IS_SOURCE_HELD),
             alerts,
         }
     }
@@ -294,7 +291,7 @@ impl Counters {
     /// connection fails a whole batch.
     pub(crate) fn record_setback(&self) {
         let count = |event: Event| self.events[event as usize].load(Relaxed);
-        let mut series = self.setbacks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut series = self.setbacks.lock();
         let finished = count(Event::Processed) + count(Event::DeadLetter);
         let now = Instant::now();
         let first = series
@@ -318,9 +315,9 @@ impl Counters {
     }
 
     /// Reports the source as held until the guard is dropped.
-    pub(crate) fn hold(&self) -> Hold<'_> {
+    pub(crate) fn hold_source(&self) -> SourceHold<'_> {
         self.holds.increment();
-        Hold(&self.holds)
+        SourceHold(&self.holds)
     }
 }
 

@@ -1,8 +1,9 @@
 //! Readiness, and the state of each server.
 
 use std::error::Error;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::alerts::{Alert, AlertDetail, AlertKind, Alerts, Subject};
 use crate::db::FailureText;
@@ -134,7 +135,7 @@ impl ConditionTracker {
     }
 
     pub(crate) fn record_up(&self) {
-        let mut seen = self.lock();
+        let mut seen = self.last.lock();
         if let LastResult::Down { .. } = *seen
             && let Some((alerts, kind, _)) = &self.alert
         {
@@ -144,7 +145,7 @@ impl ConditionTracker {
     }
 
     pub(crate) fn record_down(&self, error: &(dyn Error + 'static)) {
-        let mut seen = self.lock();
+        let mut seen = self.last.lock();
         let (since, before) = match &*seen {
             LastResult::Down {
                 since, failures, ..
@@ -163,15 +164,15 @@ impl ConditionTracker {
     }
 
     pub(crate) fn is_down(&self) -> bool {
-        matches!(*self.lock(), LastResult::Down { .. })
+        matches!(*self.last.lock(), LastResult::Down { .. })
     }
 
     pub(crate) fn is_down_with(&self, text: &FailureText) -> bool {
-        matches!(&*self.lock(), LastResult::Down { error, .. } if error == text.as_str())
+        matches!(&*self.last.lock(), LastResult::Down { error, .. } if error == text.as_str())
     }
 
     pub(super) fn condition(&self) -> Condition {
-        match &*self.lock() {
+        match &*self.last.lock() {
             LastResult::Unknown => Condition::Starting,
             LastResult::Up => Condition::Up,
             LastResult::Down {
@@ -184,10 +185,6 @@ impl ConditionTracker {
                 error: error.clone(),
             },
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LastResult> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Counts the messages that are acknowledged without a handler, so that a renamed type does not vanish unseen.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// Producers choose the types, so one that puts an id into them must not fill the memory, the reports or the log.
@@ -46,7 +46,7 @@ pub(super) struct IgnoredTypes(Mutex<Vec<IgnoredMessages>>);
 
 impl IgnoredTypes {
     pub(super) fn record(&self, source: &str, type_name: &str, is_unknown: bool) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let position = |name: Option<&str>| {
             all.iter()
                 .position(|it| it.source == source && it.message_type.as_deref() == name)
@@ -83,9 +83,6 @@ impl IgnoredTypes {
     }
 
     pub(super) fn all(&self) -> Vec<IgnoredMessages> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().clone()
     }
 }

@@ -1,6 +1,7 @@
 //! Counts, health, alerts, metrics, traces, clock checks and fail points. The stages call them, never the reverse.
 
 mod activity;
+mod ages;
 mod alerts;
 mod backlog;
 mod clock;
@@ -9,18 +10,17 @@ mod event;
 mod fail_point;
 mod failing;
 mod health;
-mod held;
 mod histogram;
 mod ignored;
 mod metrics;
 mod monitor;
 mod rejected;
 mod relay;
-mod throttle;
 mod trace;
 
 pub use activity::LastError;
 pub(crate) use activity::{Activity, Workers};
+pub(crate) use ages::{AgeReport, Ages, OverdueDelivery, Setback, Tracked};
 pub use alerts::{Alert, AlertDetail, AlertKind, LOG_FILTER, Subject};
 pub(crate) use alerts::{Alerts, TaskHealth, log_alerts, stale_verdict};
 pub(crate) use backlog::BacklogTracker;
@@ -33,7 +33,6 @@ pub use fail_point::FailPoint;
 pub(crate) use fail_point::FailPointHook;
 pub(crate) use health::ConditionTracker;
 pub use health::{Condition, Health};
-pub(crate) use held::{HeldMessage, HeldMessages, HeldReport, Origin, OverdueDelivery, Setback};
 pub(crate) use histogram::Histogram;
 pub use ignored::IgnoredMessages;
 pub(crate) use metrics::{

@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
+use super::ages::AgeReport;
 use super::alerts::AlertKind::{BreakerOpen, DatabaseUnavailable, Failing, Paused};
 use super::alerts::{Alert, Alerts, SharedAlerts, TaskHealth};
 use super::backlog::{BacklogCount, BacklogTracker};
 use super::counts::{Counters, Counts};
 use super::health::{Condition, ConditionTracker, Health};
-use super::held::HeldReport;
 use super::ignored::IgnoredMessages;
 use super::metrics::{BacklogStats, HAS_METRICS, SourceMeters, record_consumer, record_health};
 use super::rejected::{RejectedRequests, Rejections};
@@ -153,7 +153,7 @@ impl Monitor {
         }
     }
 
-    /// Without the database, a process cannot report the deliveries that it holds, so its own alert must name them.
+    /// Without the database, a process cannot report the deliveries that it has, so its own alert must name them.
     fn own_alerts(&self) -> Vec<Alert> {
         let mut alerts = self.0.alerts.all();
         for alert in alerts
@@ -261,8 +261,8 @@ impl Monitor {
         })
     }
 
-    /// Describes the messages that this process holds for each consumer. Those without a handler have an empty name.
-    pub(crate) fn held(&self, threshold: Duration) -> IndexMap<&str, HeldReport> {
+    /// Describes the messages that this process has for each consumer. Those without a handler have an empty name.
+    pub(crate) fn ages(&self, threshold: Duration) -> IndexMap<&str, AgeReport> {
         let mut consumers = IndexMap::<_, Vec<_>>::new();
         let unrouted = self.0.unrouted.iter().map(|it| ("", &**it));
         for (name, counters) in self.handlers().chain(unrouted) {
@@ -270,12 +270,12 @@ impl Monitor {
             consumers
                 .entry(name)
                 .or_default()
-                .push((handler, &*counters.held));
+                .push((handler, &*counters.ages));
         }
         let now = std::time::Instant::now();
         let reports = consumers
             .iter()
-            .map(|(name, handlers)| (*name, HeldReport::new(handlers, threshold, now)));
+            .map(|(name, handlers)| (*name, AgeReport::new(handlers, threshold, now)));
         reports.collect()
     }
 

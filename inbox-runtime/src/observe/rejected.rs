@@ -1,8 +1,8 @@
 //! Counts the requests that a webhook rejects, so that a wrong secret does not look like a quiet sender.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// The requests that one [webhook](crate::brokers::webhooks) has rejected with one status, before they became messages.
@@ -38,7 +38,7 @@ impl Rejections {
     #[cfg(feature = "webhooks")]
     pub(crate) fn record(&self, source: &str, status: u16) {
         super::metrics::count_rejected(source, status);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let last_at = SystemTime::now();
         match all.iter_mut().find(|it| it.status == status) {
             Some(known) => (known.count, known.last_at) = (known.count + 1, last_at),
@@ -52,9 +52,6 @@ impl Rejections {
     }
 
     pub(super) fn all(&self) -> Vec<RejectedRequests> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().clone()
     }
 }

@@ -2,8 +2,9 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
 
 use super::alerts::{AlertDetail, AlertKind, Alerts};
 use super::health::{Condition, ConditionTracker};
@@ -72,19 +73,12 @@ impl RelayTracker {
     }
 
     pub(crate) fn record_error(&self, error: Option<FailureText>) {
-        *self
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = error;
+        *self.last_error.lock() = error;
     }
 
     pub(crate) fn record_size(&self, size: OutboxSize, counted_at: SystemTime, alerts: &Alerts) {
-        *self.size() = (size, Some(counted_at));
-        let error = self
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        *self.size.lock() = (size, Some(counted_at));
+        let error = self.last_error.lock().clone();
         let cause = error.map(|it| format!("last error: {}", excerpt(it.as_str())));
         for (kind, detail) in outbox_problems(size, [None, cause]) {
             alerts.set(kind, detail);
@@ -92,7 +86,7 @@ impl RelayTracker {
     }
 
     pub(super) fn status(&self) -> RelayStatus {
-        let (outbox, counted_at) = *self.size();
+        let (outbox, counted_at) = *self.size.lock();
         RelayStatus {
             sent: self.sent.load(Relaxed),
             failures: self.failures.load(Relaxed),
@@ -100,10 +94,6 @@ impl RelayTracker {
             outbox,
             counted_at,
         }
-    }
-
-    fn size(&self) -> MutexGuard<'_, (OutboxSize, Option<SystemTime>)> {
-        self.size.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

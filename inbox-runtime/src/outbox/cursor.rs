@@ -9,7 +9,7 @@ use crate::db::{InboxDatabase, OutboxPoll, OutboxPosition, OutboxRows};
 const MAX_LAG: i64 = 1000;
 
 #[derive(Default)]
-pub(super) struct Cursor {
+pub(super) struct RelayCursor {
     pub(super) position: OutboxPosition,
     final_id: i64,
     /// An id that is final once `writers` have ended.
@@ -18,7 +18,7 @@ pub(super) struct Cursor {
     writers: Vec<i64>,
 }
 
-impl Cursor {
+impl RelayCursor {
     /// Checks for work, and moves the position to it. A full poll starts at the beginning.
     pub(super) async fn poll<Db: InboxDatabase>(
         &mut self,

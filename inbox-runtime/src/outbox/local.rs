@@ -8,6 +8,7 @@
 //! where nothing looks for it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::iter;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
@@ -17,9 +18,7 @@ use inbox_core::outbox::{AfterDeadLetter, CREATED_AT};
 use inbox_core::{BoxError, MessageId, Place};
 
 use super::outcome::retry_delay;
-use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::context::Context;
-use crate::db::DeadLetterReason::{Blocked, Collision, Late};
 use crate::db::{
     ClaimKey, Content, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, InboxDatabase,
     NewMessage, OutboxMessage, Position, PublishOutcome, Session, StoreOutcome, StoredKey,
@@ -27,7 +26,9 @@ use crate::db::{
 };
 use crate::log_limit::log_limited;
 use crate::observe::{Counters, Event};
-use crate::process::{Invalid, LATE, Registered, TakenBy, log_dead_letter, takes_type};
+use crate::process::{
+    BatchLimit, Invalid, Registered, log_dead_letter, refusal, store, takes_type,
+};
 
 /// A message that ended without a row, so that no worker will count it.
 pub(crate) struct Unstored {
@@ -220,6 +221,19 @@ impl<'a> Local<'a> {
         })
     }
 
+    fn to_store<'s>(&'s self, key: ClaimKey<'s>) -> NewMessage<'s> {
+        NewMessage {
+            message: WaitingMessage {
+                key,
+                source: self.consumer,
+                content: self.content,
+            },
+            ordering_key: self.key.as_ref(),
+            not_before: None,
+            is_parked: false,
+        }
+    }
+
     fn letter<'s>(&'s self, reason: DeadLetterReason, text: &'s FailureText) -> DeadLetter<'s> {
         let mut letter = DeadLetter::new(self.consumer, self.content, reason, text);
         letter.consumer = Some(self.consumer);
@@ -236,9 +250,6 @@ impl<'a> Local<'a> {
         }
     }
 }
-
-/// A message with the key of its claim.
-type Identified<'a> = (&'a Local<'a>, ClaimKey<'a>);
 
 /// Stores each message for its consumer, or else dead-letters it.
 async fn write<Db: InboxDatabase>(
@@ -259,76 +270,45 @@ async fn write<Db: InboxDatabase>(
         }
     }
     for (consumer, identified) in by_consumer {
-        let mut rest = &identified[..];
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(batch_size(rest));
-            unstored.extend(store(session, consumer, batch).await?);
-            rest = later;
-        }
-        if cx.settings.listen_notify {
-            Db::notify(session.messages(), consumer).await?;
+        let mut rest = identified.into_iter().peekable();
+        while rest.peek().is_some() {
+            let mut limit = BatchLimit::default();
+            let mut joins = |(local, _): &(&Local<'_>, _)| {
+                let payload = &local.content.original.payload;
+                limit.fits(payload, None) && limit.add(&local.id, payload)
+            };
+            let batch = Vec::from_iter(iter::from_fn(|| rest.next_if(&mut joins)));
+            let new = Vec::from_iter(batch.iter().map(|(local, key)| local.to_store(*key)));
+            let outcomes = store(cx, session, consumer, &new, Position::START).await?;
+            for ((local, key), outcome) in batch.into_iter().zip(outcomes) {
+                if outcome != StoreOutcome::Stored {
+                    unstored.push(finish_unstored(session, local, key, outcome).await?);
+                }
+            }
         }
     }
     Ok(unstored)
 }
 
-/// Returns how many of the first messages one insert can take. A repeated id must find the row of its first copy.
-fn batch_size(messages: &[Identified<'_>]) -> usize {
-    let (mut ids, mut bytes) = (HashSet::new(), 0);
-    let fitting = messages
-        .iter()
-        .take(MAX_INSERT_ROWS)
-        .take_while(|(local, key)| {
-            bytes += local.content.original.payload.len();
-            bytes <= MAX_INSERT_BYTES && ids.insert(key.message_id)
-        });
-    fitting.count().max(1)
-}
-
-async fn store<Db: InboxDatabase>(
+/// Finishes a message in the round's transaction, because its row in the outbox is deleted there.
+async fn finish_unstored<Db: InboxDatabase>(
     session: &mut Session<Db>,
-    consumer: &str,
-    batch: &[Identified<'_>],
-) -> sqlx::Result<Vec<Unstored>> {
-    let new = Vec::from_iter(batch.iter().map(|&(local, key)| NewMessage {
-        message: WaitingMessage {
-            key,
-            source: consumer,
-            content: local.content,
-        },
-        ordering_key: local.key.as_ref(),
-        not_before: None,
-        is_parked: false,
-    }));
-    let outcomes = session
-        .messages()
-        .store(consumer, &new, Position::START)
-        .await?;
-    let mut unstored = Vec::new();
-    for (&(local, key), outcome) in batch.iter().zip(outcomes) {
-        let (reason, text) = match outcome {
-            StoreOutcome::Stored => continue,
-            StoreOutcome::Late => (Late, FailureText::new(LATE)),
-            StoreOutcome::Known(copy) if let Some(how) = copy.difference => match copy.is_dead {
-                true => (Blocked, TakenBy::DeadLetter(how).explain()),
-                false => (Collision, TakenBy::Message(how).explain()),
-            },
-            StoreOutcome::Known(copy) => {
-                if copy.is_dead {
-                    let letters = session.dead_letters();
-                    letters
-                        .take_copy(key, consumer, local.content, false)
-                        .await?;
-                }
-                unstored.push(local.unstored(None));
-                continue;
-            }
-        };
+    local: &Local<'_>,
+    key: ClaimKey<'_>,
+    outcome: StoreOutcome,
+) -> sqlx::Result<Unstored> {
+    if let Some((reason, text)) = refusal(outcome) {
         let mut letter = local.letter(reason, &text);
         letter.created_at = key.created_at;
-        unstored.push(dead_letter(session, local, &letter).await?);
+        return dead_letter(session, local, &letter).await;
     }
-    Ok(unstored)
+    if outcome == StoreOutcome::CopyOfDeadLetter {
+        let letters = session.dead_letters();
+        letters
+            .take_copy(key, local.consumer, local.content, false)
+            .await?;
+    }
+    Ok(local.unstored(None))
 }
 
 /// Dead-letters a message that its consumer cannot claim.

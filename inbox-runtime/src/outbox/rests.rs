@@ -123,7 +123,7 @@ impl Rests {
     }
 
     /// Removes the retries that a destination must not get now. They stay due. The probe is the least tried.
-    pub(super) fn hold_back(&self, destination: &str, messages: &mut Vec<OutboxMessage>) {
+    pub(super) fn defer(&self, destination: &str, messages: &mut Vec<OutboxMessage>) {
         if self.is_probed(destination) {
             messages.sort_by_key(|message| message.attempts);
             let first_attempts = messages.partition_point(|message| !message.is_retry());

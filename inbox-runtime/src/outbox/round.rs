@@ -295,7 +295,7 @@ impl<Db: InboxDatabase> Task<'_, Db> {
                     .watch
                     .count(moved.len(), delivered.len() - moved.len());
                 if !moved.is_empty() {
-                    self.backlog.scheduled.notify_one();
+                    self.due.scheduled.notify_one();
                 }
             }
             Ok(has_advanced)

@@ -147,7 +147,7 @@ impl Sender {
                 }
             }
             for (destination, mut messages) in batches {
-                self.rests.hold_back(&destination, &mut messages);
+                self.rests.defer(&destination, &mut messages);
                 if messages.is_empty() {
                     continue;
                 }

@@ -11,7 +11,7 @@ use inbox_core::schema::Tables;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::cursor::Cursor;
+use super::cursor::RelayCursor;
 use super::resends::Resends;
 use super::schedule::Schedule;
 use super::send::Sender;
@@ -21,7 +21,7 @@ use crate::context::Context;
 use crate::db::{
     Begin, FailureText, FullPolls, InboxDatabase, OutboxRows, ReportRows, RowCounts, Session,
 };
-use crate::dispatch::{Backlog, Dispatcher};
+use crate::dispatch::{Dispatcher, DueWork};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, Alerts, Counters, RelayTracker, TaskHealth, Traces};
 use crate::process::Registered;
@@ -80,7 +80,7 @@ impl Relay {
             tokio::time::sleep(FLUSH_TIMEOUT).await;
         };
         tokio::select! {
-            () = Task::new(cx, &dispatcher.backlog, &handlers, self).serve(&handlers_ended) => {}
+            () = Task::new(cx, &dispatcher.due, &handlers, self).serve(&handlers_ended) => {}
             () = flush_timeout => {}
             () = cx.abort.cancelled() => {}
         }
@@ -89,7 +89,7 @@ impl Relay {
 
 pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) cx: &'cx Context<Db>,
-    pub(super) backlog: &'cx Backlog,
+    pub(super) due: &'cx DueWork,
     pub(super) handlers: &'cx [Arc<Registered<Db>>],
     pub(super) relay: Relay,
     pub(super) begin: Begin,
@@ -99,7 +99,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
     pub(super) release_at: Option<Instant>,
     pub(super) idle_at: Instant,
     pub(super) schedule: Schedule,
-    pub(super) cursor: Cursor,
+    pub(super) cursor: RelayCursor,
     pub(super) resends: Resends,
     full_polls: FullPolls,
     /// Limits the scans that find nothing but the due messages that their filter leaves out, which they have to pass.
@@ -119,7 +119,7 @@ pub(super) struct Task<'cx, Db: InboxDatabase> {
 impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
     fn new(
         cx: &'cx Context<Db>,
-        backlog: &'cx Backlog,
+        due: &'cx DueWork,
         handlers: &'cx [Arc<Registered<Db>>],
         relay: Relay,
     ) -> Self {
@@ -132,14 +132,14 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
         Self {
             schedule: Schedule::new(cx.settings.poll_interval, Instant::now()),
             cx,
-            backlog,
+            due,
             handlers,
             relay,
             begin,
             session: None,
             release_at: None,
             idle_at: Instant::now(),
-            cursor: Cursor::default(),
+            cursor: RelayCursor::default(),
             resends: Resends::new(cx.settings.poll_interval / 2),
             // Every regular poll can be full, but not the frequent ones that follow a write.
             full_polls: FullPolls::new(cx.settings.poll_interval / 2),
@@ -230,7 +230,7 @@ impl<'cx, Db: InboxDatabase> Task<'cx, Db> {
             class if class.is_outage() => {
                 self.cx.record_failure(&mut self.health, &error);
                 // After a failover, ids that the cursor has passed may be used again.
-                self.cursor = Cursor::default();
+                self.cursor = RelayCursor::default();
                 self.cx.monitor.database().record_down(&error);
                 log_limited!(warn, what, error = text.masked(), "{what}; trying again");
             }

@@ -4,7 +4,7 @@
 //! computes for longer than `lease` without yielding can keep its own process from renewing. It does so in every run,
 //! so two instances would take the message from each other forever.
 //!
-//! The process that lost the lease only counts. The lease's next holder dead-letters the message.
+//! The process that lost the lease only counts. The next process to lease it dead-letters the message.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,8 +19,8 @@ use super::report::statement;
 use crate::db::{FailureText, InboxDatabase, Session};
 use crate::log_limit::log_limited;
 
-const FAILURE: &str = "the handler blocked its thread for longer than the lease, which expired because it could not be \
-    renewed; move the blocking work to `tokio::task::spawn_blocking`, or raise the builder's `lease`";
+const ADVICE: &str = ", which expired because it could not be renewed; move the blocking work to \
+    `tokio::task::spawn_blocking`, or raise the builder's `lease`";
 
 const COUNTING: &str = "counting the failure";
 
@@ -46,25 +46,25 @@ pub(super) async fn count_if_lost<Db: InboxDatabase>(
 ) -> Result<(), Retry> {
     let (handler, member) = group.first();
     let (key, message) = (member.key(handler), &mut member.message);
-    let Some(row) = message.row else {
+    let Some(row) = message.origin.row() else {
         return Ok(());
     };
     let mut session = conn.open_transaction().await?;
-    // This takes no lock, because the next holder may have locked the row for its whole run.
-    let held = statement(COUNTING, session.messages().still_held(&[row.lease])).await?;
-    if !held.is_empty() {
+    // This takes no lock, because the next process may have locked the row for its whole run.
+    let leased = statement(COUNTING, session.messages().still_leased(&[row.lease])).await?;
+    if !leased.is_empty() {
         conn.roll_back(session).await;
         return Ok(());
     }
-    let failure = FailureText::new(FAILURE);
-    let recording = session.record_failure(key, &failure, message.history.has_open_start);
+    let failure = FailureText::of_blocked_thread(ADVICE);
+    let recording = session.record_failure(key, &failure, message.progress.has_open_start);
     let attempts = statement(COUNTING, recording).await?;
     conn.commit(session).await?;
-    message.history.has_open_start = false;
+    message.progress.has_open_start = false;
     handler
         .counters
         .activity
-        .record_error(FAILURE, Some(key.message_id));
+        .record_error(failure.as_str(), Some(key.message_id));
     handler.counters.count_failure(attempts, None);
     log_limited!(
         error,
@@ -74,7 +74,7 @@ pub(super) async fn count_if_lost<Db: InboxDatabase>(
         tenant = member.id.tenant(),
         handler = handler.spec.name,
         attempt = attempts,
-        "{FAILURE}"
+        "{}", failure.as_str()
     );
     Ok(())
 }
@@ -88,17 +88,15 @@ pub(super) async fn is_exhausted<Db: InboxDatabase>(
 ) -> Result<bool, Retry> {
     let is_possible = matches!(handler.attempts, Attempts::Default)
         && member.counted().attempts >= DEFAULT_MAX_ATTEMPTS
-        && member.message.row.is_some_and(|row| row.lost_leases > 0);
+        && member
+            .message
+            .origin
+            .row()
+            .is_some_and(|row| row.lost_leases > 0);
     if !is_possible {
         return Ok(false);
     }
-    let reading = session.last_failure(member.key(handler));
-    Ok(is_cause(
-        &statement("reading the last failure", reading).await?,
-    ))
-}
-
-/// Returns `true` if this is the failure of a handler that blocked its thread.
-pub(super) fn is_cause(failure: &FailureText) -> bool {
-    failure.as_str() == FAILURE
+    let reading = session.attempts().last_failure(member.key(handler));
+    let last = statement("reading the last failure", reading).await?;
+    Ok(last.is_of_blocked_thread())
 }

@@ -134,7 +134,7 @@ pub(super) fn failure_of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerErr
     Failure::new(kind, error.inner())
 }
 
-/// Returns the rate limit that an error holds back, and for how long. [`interpret`] reports a classifier's panic.
+/// Returns the rate limit that an error throttles, and for how long. [`interpret`] reports a classifier's panic.
 pub(super) fn throttle_of<Db: InboxDatabase>(
     cx: &Context<Db>,
     error: &HandlerError,

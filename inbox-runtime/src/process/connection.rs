@@ -16,7 +16,7 @@ use super::report::{commit_failed, infrastructure, statement};
 use crate::backoff;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout, with_timeout_unboxed};
-use crate::context::{Context, SessionPurpose, Slot};
+use crate::context::{Context, SessionPurpose, SessionSlot};
 use crate::db::{
     ClaimKey, ClaimOutcome, Claims, ExistingClaim, FailureText, InboxDatabase, Server, Session,
 };
@@ -41,7 +41,7 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
     /// `Some` only between transactions.
     session: Option<Session<Db>>,
     purpose: SessionPurpose,
-    slot: Option<Slot<'cx>>,
+    slot: Option<SessionSlot<'cx>>,
     /// The open transaction of the next group, if it began in the round trip that ended the previous one.
     pub(super) claimed_ahead: Option<(Session<Db>, ClaimResults)>,
     /// The server of the commits since the last [`take_server`](Self::take_server), if they must wait for standbys.

@@ -13,14 +13,16 @@ use smallvec::SmallVec;
 use super::connection::Connection;
 use super::failure::Blocked;
 use super::handler::Registered;
-use super::message::{LeasedRow, Message};
+use super::message::Message;
+use super::order::Order;
 use super::outcome::{Finished, Outcome, Retry};
 use crate::context::{Context, Permit};
 use crate::db::{
-    AttemptCounts, Begin, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, Content, Head,
-    HistoryLookup, InboxDatabase, StoredAs, StoredKey,
+    AttemptCounts, Begin, Claim, ClaimKey, ClaimOutcome, Claims, Content, HistoryLookup,
+    InboxDatabase, StoredAs, StoredKey, Won,
 };
 use crate::observe::FailPoint;
+use crate::origin::Origin;
 
 /// One outcome for each member of a group.
 pub(super) type Outcomes = SmallVec<Outcome, 1>;
@@ -52,16 +54,6 @@ pub(super) enum State {
     Duplicate,
     /// The member no longer takes part in the transaction, and has its own outcome.
     Left(Retry),
-}
-
-/// The data that the database returned with a successful claim.
-pub(super) struct Won {
-    pub(super) counted: AttemptCounts,
-    pub(super) kept: Option<StoredAs>,
-    pub(super) head: Option<Head>,
-    pub(super) is_below_watermark: bool,
-    /// Identifies the transaction after it has ended.
-    pub(super) mark: ClaimMark,
 }
 
 /// Supplies the next group, so that the round trip that ends one transaction can also make the claims of the next.
@@ -107,28 +99,29 @@ impl Lookahead for NoLookahead {
 pub(crate) struct ToClaim<'a> {
     pub(crate) key: ClaimKey<'a>,
     pub(crate) content: Content<'a>,
-    pub(crate) row: Option<&'a LeasedRow>,
-    pub(crate) kept_key: Option<&'a StoredKey>,
+    pub(crate) origin: &'a Origin,
+    pub(crate) order: &'a Order,
 }
 
 /// Builds the claims of a group.
 ///
-/// They are sorted by id, so that two transactions never deadlock on their claims. `is_first_delivery` says that a
-/// broker sent all of the messages for the first time, and that none has been tried.
+/// They are sorted by id, so that two transactions never deadlock on their claims. `is_fresh` says that none of
+/// the messages has been tried.
 pub(crate) fn claims<'a, Db: InboxDatabase>(
     cx: &Context<Db>,
     handler: &'a Registered<Db>,
     messages: impl Iterator<Item = ToClaim<'a>>,
-    is_first_delivery: bool,
+    is_fresh: bool,
 ) -> GroupClaims<'a> {
     let mut messages: SmallVec<_, 4> = messages.collect();
     messages.sort_unstable_by_key(|it| it.key.message_id);
+    let is_first_delivery = is_fresh && messages.iter().all(|it| it.origin.is_durable());
     let claim = |message: ToClaim<'a>| {
-        let (key, content, row) = (message.key, message.content, message.row);
+        let (key, content, row) = (message.key, message.content, message.origin.row());
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id.id());
-        let mut claim = Claim::new(key, content).for_rerun(row.and_then(|row| row.kind.rerun()));
+        let mut claim = Claim::new(key, content).for_rerun(message.origin.rerun());
         claim.ordering_key = row.and_then(|row| Some(row.kind.ordering_key()?.as_str()));
-        claim.kept_key = message.kept_key.map(StoredKey::as_str);
+        claim.kept_key = message.order.kept_key().map(StoredKey::as_str);
         claim.looking_up(match row {
             None if is_first_delivery && !handler.always_reads_history => {
                 HistoryLookup::AnyDeadLetter
@@ -191,19 +184,7 @@ impl<'a> Member<'a> {
 
     pub(super) fn record_claim(&mut self, result: ClaimOutcome) {
         self.state = match result {
-            ClaimOutcome::Won {
-                counted,
-                kept,
-                head,
-                is_below_watermark,
-                mark,
-            } => State::Won(Won {
-                counted,
-                kept,
-                head,
-                is_below_watermark,
-                mark,
-            }),
+            ClaimOutcome::Won(won) => State::Won(won),
             _ => State::Duplicate,
         };
     }
@@ -239,7 +220,7 @@ impl<'a> Member<'a> {
     /// Returns the failures and crashes before this attempt.
     pub(super) fn earlier(&self) -> AttemptCounts {
         let counted = self.counted();
-        let own_start = self.message.history.has_open_start.into();
+        let own_start = self.message.progress.has_open_start.into();
         AttemptCounts::new(counted.attempts, counted.starts.saturating_sub(own_start))
     }
 
@@ -323,7 +304,7 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
 
     /// Returns `true` if the group must return to the caller before its handler starts.
     pub(super) fn is_withdrawn(&self) -> bool {
-        self.first_message().is_revoked() || !(self.may_start)()
+        self.first_message().origin.is_revoked() || !(self.may_start)()
     }
 
     pub(super) fn is_single(&self) -> bool {
@@ -344,26 +325,19 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
         self.members.iter().filter(|member| member.won().is_some())
     }
 
-    /// Returns the rows of the claimed members that are stored messages.
-    pub(super) fn stored_rows(&self) -> impl Iterator<Item = &LeasedRow> {
-        self.claimed()
-            .filter_map(|member| member.message.stored_row())
-    }
-
     pub(super) fn has_no_claim(&self) -> bool {
         self.claimed().next().is_none()
     }
 
-    pub(super) fn claims(&self, cx: &Context<Db>) -> GroupClaims<'a> {
+    pub(super) fn claims(&self, cx: &Context<Db>) -> GroupClaims<'_> {
         let members = self.members.iter();
         let messages = members.map(|it| ToClaim {
             key: it.key(self.handler),
             content: it.message.content,
-            row: it.message.row,
-            kept_key: it.message.kept_key,
+            origin: it.message.origin,
+            order: &it.message.progress.order,
         });
-        let is_from_broker = self.members.iter().all(|it| it.message.is_from_broker);
-        claims(cx, self.handler, messages, self.is_fresh && is_from_broker)
+        claims(cx, self.handler, messages, self.is_fresh)
     }
 
     /// Gives each member the result of its claim. The results are sorted by id, like the [`claims`].

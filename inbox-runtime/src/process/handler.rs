@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
-use inbox_core::__internal::{ConsumerName, HandlerOn, HandlerSpec, Hooks};
+use inbox_core::__internal::{ConsumerName, HandlerOn, HandlerSpec, Hooks, Isolation};
 use inbox_core::MessageId;
 
 use super::attempts::Attempts;
 use super::connection::Turnstiles;
 use super::sharing::Sharing;
-use crate::db::{Begin, ClaimKey, InboxDatabase};
+use crate::db::{Begin, ClaimKey, InboxDatabase, LeasedRow, RowKind};
 use crate::observe::Counters;
 use crate::settings::{RetryPolicy, SubscriptionCounter};
 
@@ -32,6 +32,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) retry: RetryPolicy,
     pub(crate) attempts: Attempts,
     pub(crate) sharing: Sharing,
+    /// The number of workers that it shares with its consumer's other handlers of the same kind.
+    pub(crate) workers: usize,
     pub(crate) turnstiles: Turnstiles,
     /// Applies the consumer's concurrency to the transactions after steps, for which the queue counts only calls.
     /// All handlers of the consumer share it.
@@ -51,6 +53,12 @@ impl<Db: InboxDatabase> Registered<Db> {
             message_id: id.stored(),
             created_at,
         }
+    }
+
+    /// Returns `true` if the handler's transaction marks this row as done. Serializable transactions would all conflict
+    /// on the table's indexes, so they only lock their rows, which are marked when their leases end.
+    pub(crate) fn marks_done(&self, row: &LeasedRow) -> bool {
+        matches!(row.kind, RowKind::Stored(_)) && self.begin.isolation != Isolation::Serializable
     }
 
     /// Counts a delivery for the subscription that it matches.

@@ -11,15 +11,19 @@ mod error_type;
 mod failure;
 mod group;
 mod handler;
+mod invalid;
 mod message;
+mod order;
 mod outcome;
 mod pipeline;
+mod progress;
 mod rate_limit;
 mod recover;
 mod report;
 mod sharing;
 mod stages;
 mod steps;
+mod store;
 mod suspended;
 mod taken_id;
 mod transform;
@@ -28,14 +32,17 @@ pub(crate) use attempts::{Attempts, DEFAULT_MAX_ATTEMPTS};
 pub(crate) use connection::{Connection, Turnstiles};
 pub(crate) use group::{Group, GroupClaims, Lookahead, NoLookahead, ToClaim, claims};
 pub(crate) use handler::{Registered, takes_type};
-pub(crate) use message::{History, LeasedRow, Message, Revocable};
+pub(crate) use invalid::Invalid;
+pub(crate) use message::Message;
+pub(crate) use order::Order;
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
+pub(crate) use progress::MessageProgress;
 pub(crate) use recover::{
-    Action, Invalid, LATE, dead_letter_invalid, dead_letter_late, finish_copy, log_dead_letter,
-    park, park_unidentified, route_row,
+    Action, dead_letter_invalid, finish_unstored, log_dead_letter, park, park_unidentified,
+    route_row,
 };
 pub(crate) use report::{infrastructure, not_stored};
 pub(crate) use sharing::Sharing;
-pub(crate) use taken_id::TakenBy;
+pub(crate) use store::{BatchLimit, refusal, store};
 pub(crate) use transform::TransformError;

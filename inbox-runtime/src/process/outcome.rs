@@ -25,7 +25,7 @@ pub(crate) enum Finished {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Retry {
     pub(crate) cause: Cause,
-    /// `None` leaves the delay to the message's [backoff](super::History::next_delay).
+    /// `None` leaves the delay to the message's [backoff](super::MessageProgress::next_delay).
     pub(crate) after: Option<Duration>,
 }
 

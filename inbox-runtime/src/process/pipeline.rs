@@ -71,7 +71,7 @@ async fn refresh_if_needed<Db: InboxDatabase>(
     group: &Group<'_, Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Retry> {
-    if group.first_message().history.needs_fresh_session {
+    if group.first_message().progress.needs_fresh_session {
         statement("clearing the cached statements", session.clear_cache()).await?;
     }
     Ok(())
@@ -88,10 +88,14 @@ pub(crate) async fn process<Db: InboxDatabase>(
 ) -> Outcomes {
     let (span, mut error) = (group.span(conn.cx), None);
     // The messages of a group that loses its leases run alone next time.
-    let is_watched = group.is_single() && group.first_message().row.is_some();
+    let is_watched = group.is_single() && group.first_message().origin.row().is_some();
     let lease = is_watched.then_some(conn.cx.settings.lease);
-    for held in group.members.iter().flat_map(|it| &it.message.history.held) {
-        held.record_run(group.handler.spec.timeout);
+    for tracked in group
+        .members
+        .iter()
+        .flat_map(|it| &it.message.progress.tracked)
+    {
+        tracked.record_run(group.handler.spec.timeout);
     }
     let pass = async {
         let outcome = 'outcome: {
@@ -137,7 +141,7 @@ pub(crate) async fn process<Db: InboxDatabase>(
         );
         conn.claimed_ahead = None;
         lookahead.cancel();
-        let tries = group.members[0].message.history.uncounted_tries;
+        let tries = group.members[0].message.progress.uncounted_tries;
         let delay = backoff::misconfigured(tries.saturating_add(1));
         Err(Retry::INFRASTRUCTURE.after(delay))
     });

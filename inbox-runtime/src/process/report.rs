@@ -3,7 +3,7 @@
 use super::message::Message;
 use super::outcome::Retry;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
-use crate::db::{FailureText, InboxDatabase, is_held_up};
+use crate::db::{FailureText, InboxDatabase, is_locked_out};
 use crate::log_limit::log_limited;
 use crate::log_mask::shortened;
 use crate::observe::{AlertKind, Event};
@@ -25,7 +25,7 @@ pub(super) async fn storing<Db: InboxDatabase, T>(
     statement: impl Future<Output = Result<T, sqlx::Error>> + Send,
 ) -> Result<T, Retry> {
     let result = with_timeout(STATEMENT_LIMIT, what, statement).await;
-    result.map_err(|error| match is_held_up::<Db>(&error) {
+    result.map_err(|error| match is_locked_out::<Db>(&error) {
         true => infrastructure(what, &error),
         false => not_stored(message, what, &error),
     })
@@ -45,8 +45,8 @@ pub(crate) fn not_stored(message: &Message<'_>, what: &str, error: &sqlx::Error)
         excerpt(error.as_str()),
         number(bytes as u64)
     );
-    if let Some(held) = &message.history.held {
-        held.record_not_stored(format!("{what} failed: {sized}"));
+    if let Some(tracked) = &message.progress.tracked {
+        tracked.record_not_stored(format!("{what} failed: {sized}"));
     }
     let what = format!("{what} failed for {}", alerts.subject().describe());
     tracing::error_span!("inbox.store", source = message.source, message_id, bytes)
@@ -58,10 +58,10 @@ pub(crate) fn not_stored(message: &Message<'_>, what: &str, error: &sqlx::Error)
 
 /// Like [`statement`], for one that returns whether a stored message still has its lease.
 pub(super) async fn guarded(
-    is_held: impl Future<Output = Result<bool, sqlx::Error>> + Send,
+    is_leased: impl Future<Output = Result<bool, sqlx::Error>> + Send,
 ) -> Result<(), Retry> {
-    let is_held = statement("checking the lease", is_held).await?;
-    is_held.then_some(()).ok_or_else(lease_lost)
+    let is_leased = statement("checking the lease", is_leased).await?;
+    is_leased.then_some(()).ok_or_else(lease_lost)
 }
 
 pub(super) fn lease_lost() -> Retry {

@@ -25,7 +25,7 @@ use crate::backoff;
 use crate::connection::with_timeout;
 use crate::db::{
     ClaimKey, Difference, FailureText, InboxDatabase, Session, StepLease, StepState, StepWrite,
-    is_held_up,
+    is_locked_out,
 };
 use crate::observe::FailPoint;
 
@@ -45,10 +45,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     let mut suspended = Suspended::new(cx, handler, member.incoming(cx, handler)).await;
     // Nothing tells whether a direct call comes back from a wait, and its caller would never get a turn.
     let has_waited = conn.is_direct() || rate_limit::has_waited(&member.message);
-    let (consumer, workers) = (
-        handler.spec.consumer,
-        handler.counters.activity.workers.limit,
-    );
+    let (consumer, workers) = (handler.spec.consumer, handler.workers);
     let mut calls = Calls {
         conn,
         message: &member.message,
@@ -57,7 +54,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         leased: BTreeSet::new(),
         stopped: BTreeSet::new(),
         waits: Waits::new(consumer, workers, has_waited),
-        is_held_up: false,
+        is_locked_out: false,
     };
     let served = calls.serve(&mut suspended).await;
     // A handler that goes on to its transaction has dealt with a step's error, which does not explain a later one.
@@ -66,7 +63,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     }
     // Other calls would go on while the handler's error waits for its transaction.
     if let Some((limit, time)) = suspended.throttle(cx) {
-        rate_limit::hold(calls.conn, consumer, limit, time).await;
+        rate_limit::throttle(calls.conn, consumer, limit, time).await;
     }
     // If this fails, the next attempt waits until the lease expires.
     let _ = calls.release().await;
@@ -83,7 +80,7 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         return Ok(suspended);
     };
     let reason = FailureText::new(format_args!("a step waits for the rate limit `{limit}`"));
-    member.message.history.last_error = Some(reason);
+    member.message.progress.last_error = Some(reason);
     Err(Retry::new(Cause::Postponed(Fault::NotReady))
         .after(delay)
         .into())
@@ -100,7 +97,7 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
     stopped: BTreeSet<String>,
     waits: Waits<'cx>,
     /// Whether the last write has met a lock or a read-only server.
-    is_held_up: bool,
+    is_locked_out: bool,
 }
 
 impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
@@ -209,7 +206,7 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
                 Err(retry) => retry,
             };
             // A locked server still opens sessions.
-            if std::mem::take(&mut self.is_held_up) && self.conn.waits_out_outages() {
+            if std::mem::take(&mut self.is_locked_out) && self.conn.waits_out_outages() {
                 self.conn.release();
                 waits = waits.saturating_add(1);
                 self.conn.cx.sleep(backoff::conflict(waits)).await;
@@ -250,7 +247,7 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
         let limit = cx.settings.claim_timeout + cx.settings.commit_timeout;
         let writing = session.write_step(&cx.begin, &write);
         let written = with_timeout(limit, what, writing).await;
-        self.is_held_up = written.as_ref().is_err_and(is_held_up::<Db>);
+        self.is_locked_out = written.as_ref().is_err_and(is_locked_out::<Db>);
         let state = written.map_err(|error| commit_failed::<Db>(what, &error))?;
         self.conn.keep_committed(session, None);
         Ok(state)

@@ -120,7 +120,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
         self.excused_until = self.excused_until.max(end);
     }
 
-    /// Returns the rate limit that the handler's error holds back, and for how long.
+    /// Returns the rate limit that the handler's error throttles, and for how long.
     pub(super) fn throttle(&self, cx: &Context<Db>) -> Option<(&'static str, Duration)> {
         match &self.state {
             State::Ended(Ok(Err(CallError::Handler(error)))) => throttle_of(cx, error),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::db::{Report, Subscriptions, TableSize, Timestamped};
 use crate::observe::{
-    Alert, Counts, HeldReport, Histogram, IgnoredMessages, LastError, RejectedRequests,
+    AgeReport, Alert, Counts, Histogram, IgnoredMessages, LastError, RejectedRequests,
 };
 use crate::settings::Subscription;
 
@@ -109,7 +109,8 @@ pub(crate) struct ConsumerReport {
     pub(crate) handlers: IndexMap<String, HandlerReport>,
     pub(crate) utilization: f64,
     pub(crate) last_error: Option<LastError>,
-    pub(crate) held: HeldReport,
+    #[serde(rename = "held")]
+    pub(crate) ages: AgeReport,
 }
 
 /// One handler of one process, whether or not it has been active.

@@ -250,7 +250,7 @@ impl<'r> Reader<'r> {
         let mut own = self
             .inline_consumers()
             .filter_map(|name| self.row.report.consumers.get(name));
-        own.any(|it| it.held.oldest >= NORMAL_WAIT)
+        own.any(|it| it.ages.oldest >= NORMAL_WAIT)
     }
 
     fn is_receiving(&self) -> bool {

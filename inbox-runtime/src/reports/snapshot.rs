@@ -5,7 +5,7 @@ use std::time::Duration;
 use indexmap::IndexMap;
 
 use super::documents::{ConsumerReport, HandlerReport, MessageCounts, SourceReport, Totals};
-use crate::observe::{Activity, Counts, HeldReport, Monitor};
+use crate::observe::{Activity, AgeReport, Counts, Monitor};
 
 /// The counters at one moment. The default is the start of the process.
 #[derive(Default)]
@@ -54,7 +54,7 @@ impl Snapshot {
     pub(super) fn consumers_since(
         &self,
         earlier: &Self,
-        mut held: IndexMap<&str, HeldReport>,
+        mut ages: IndexMap<&str, AgeReport>,
     ) -> IndexMap<String, ConsumerReport> {
         let reports = self.consumers.iter().map(|(name, (counts, activity))| {
             let (counted, before) = earlier.consumers.get(name).cloned().unwrap_or_default();
@@ -71,7 +71,7 @@ impl Snapshot {
                 handlers: self.handlers_since(earlier, name),
                 utilization: activity.utilization_since(&before),
                 last_error: activity.last_error.clone(),
-                held: held.swap_remove(name.as_str()).unwrap_or_default(),
+                ages: ages.swap_remove(name.as_str()).unwrap_or_default(),
             };
             (name.clone(), report)
         });

@@ -15,7 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::db::{Content, InboxDatabase, Recipients};
 use crate::log_mask::masked;
 use crate::observe::Counters;
-use crate::process::{History, Invalid, Message, Registered, takes_type};
+use crate::origin::Origin;
+use crate::process::{Invalid, Message, MessageProgress, Registered, takes_type};
 use crate::settings::Format;
 use crate::wording::place;
 
@@ -150,21 +151,25 @@ impl<Db: InboxDatabase> Route<Db> {
         }
     }
 
-    /// Describes a first delivery from this source.
+    /// Describes a message from this source.
     pub(crate) fn message<'a>(
         &'a self,
         content: Content<'a>,
+        origin: &'a Origin,
         handler: Option<&'a Registered<Db>>,
-        history: &'a mut History,
+        progress: &'a mut MessageProgress,
     ) -> Message<'a> {
-        let counters = handler.map_or(&self.unrouted, |handler| &handler.counters);
+        let spec = handler.map(|handler| &handler.spec);
         Message {
-            retries_vary: self
-                .varying_ids
-                .contains(&handler.and_then(|it| it.spec.id)),
+            content,
+            origin,
+            progress,
+            created_at: None,
+            source: &self.source,
+            retries_vary: self.varying_ids.contains(&spec.and_then(|it| it.id)),
             system: self.system,
-            spec: handler.map(|handler| &handler.spec),
-            ..Message::new(content, &self.source, counters, history)
+            spec,
+            counters: handler.map_or(&self.unrouted, |handler| &handler.counters),
         }
     }
 

@@ -8,10 +8,8 @@ use inbox_core::{Envelope, MessageId, Place};
 use smallvec::SmallVec;
 
 use super::route::{Route, Subscriber};
-use crate::db::{FailureText, InboxDatabase, Received, RowKind};
-use crate::process::{
-    Connection, Invalid, LeasedRow, Message, Outcome, Registered, dead_letter_invalid,
-};
+use crate::db::{FailureText, InboxDatabase, LeasedRow, Received, RowKind};
+use crate::process::{Connection, Invalid, Message, Outcome, Registered, dead_letter_invalid};
 use crate::wording::list;
 
 /// Where one consumer's part of a message goes.
@@ -42,6 +40,14 @@ impl<Db: InboxDatabase> Target<Db> {
                 Some(subscriber)
             }
             Self::Unrouted(_) => None,
+        }
+    }
+
+    /// Returns who takes the message and under which id, or why nobody can.
+    pub(crate) fn taker(&self) -> Result<(Arc<Subscriber<Db>>, MessageId), Invalid> {
+        match self {
+            Self::Handler { subscriber, id, .. } => Ok((Arc::clone(subscriber), id.clone())),
+            Self::Unidentified(_, why) | Self::Unrouted(why) => Err(Invalid::clone(why)),
         }
     }
 
@@ -171,7 +177,7 @@ impl<Db: InboxDatabase> Route<Db> {
         text: &FailureText,
     ) -> Outcome {
         let envelope = message.content.envelope;
-        let id = match message.row.map(|row| &row.kind) {
+        let id = match message.origin.row().map(|row| &row.kind) {
             Some(kind @ (RowKind::Stored(_) | RowKind::Parked(_))) => {
                 recorded_id(kind).map(|it| it.0)
             }

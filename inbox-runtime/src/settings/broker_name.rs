@@ -2,6 +2,8 @@
 
 use inbox_core::adapter::Publisher;
 
+use crate::brokers::queue_name;
+
 /// Starts a recorded name that the user gave.
 const GIVEN: &str = "named:";
 
@@ -40,7 +42,7 @@ impl BrokerName {
 
 /// Compares two results of [`Source::queue_name`](inbox_core::adapter::Source::queue_name).
 pub(crate) fn is_same_queue(one: &str, other: &str) -> bool {
-    match (one.rsplit_once(" on "), other.rsplit_once(" on ")) {
+    match (queue_name::split(one), queue_name::split(other)) {
         (Some((queue, broker)), Some((other_queue, other_broker))) => {
             queue == other_queue && share_a_node(broker, other_broker)
         }

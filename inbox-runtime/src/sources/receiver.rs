@@ -13,9 +13,10 @@ use super::depth;
 use super::gap;
 use crate::backoff;
 use crate::db::{FailureText, InboxDatabase, Received};
-use crate::dispatch::{Dispatcher, Intake, Prefetch, Receipt};
+use crate::dispatch::{Dispatcher, Intake};
 use crate::log_limit::log_limited;
 use crate::observe::SourceTracker;
+use crate::origin::{Origin, Prefetch};
 use crate::routing::Route;
 use crate::task::{spawn, timeout};
 
@@ -158,9 +159,8 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 break;
             };
             let settle = Arc::clone(&assignment.settle);
-            let (envelope, receipt) =
-                Receipt::split(delivery, route.capabilities.peer, settle, slot, None);
-            intake.accept(Received::new(envelope), receipt);
+            let (envelope, origin) = Origin::split(delivery, route.capabilities.peer, settle, slot);
+            intake.accept(Received::new(envelope), origin);
         }
         let stopped = timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
         if stopped.is_err() {

@@ -8,11 +8,10 @@ use std::time::{Instant, SystemTime};
 
 use inbox_core::MessageId;
 
-use crate::connection::{MAX_INSERT_BYTES, MAX_INSERT_ROWS};
 use crate::db::{ClaimKey, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
-use crate::dispatch::{Job, Status, is_withdrawn};
-use crate::process::Invalid;
-use crate::routing::{Subscriber, Target};
+use crate::dispatch::{Job, JobState, Taken, start};
+use crate::process::{BatchLimit, Invalid};
+use crate::routing::Subscriber;
 
 /// The values that identify and schedule a stored message.
 pub(super) struct Placement<Db: InboxDatabase> {
@@ -25,20 +24,11 @@ pub(super) struct Placement<Db: InboxDatabase> {
 
 impl<Db: InboxDatabase> Placement<Db> {
     pub(super) fn key(&self) -> ClaimKey<'_> {
-        ClaimKey {
-            consumer: self.subscriber.handler.consumer.as_str(),
-            message_id: self.id.stored(),
-            created_at: self.created_at,
-        }
+        self.subscriber.handler.key(&self.id, self.created_at)
     }
 
     pub(super) fn of(job: &Job<Db>) -> Result<Self, Invalid> {
-        let (subscriber, id) = match &job.target {
-            Target::Handler { subscriber, id, .. } => (Arc::clone(subscriber), id.clone()),
-            Target::Unidentified(_, why) | Target::Unrouted(why) => {
-                return Err(Invalid::clone(why));
-            }
-        };
+        let (subscriber, id) = job.target.taker()?;
         let handler = &subscriber.handler;
         let key = job
             .route
@@ -61,7 +51,7 @@ impl<Db: InboxDatabase> Placement<Db> {
 }
 
 pub(super) struct Arrival<Db: InboxDatabase> {
-    pub(super) job: Job<Db>,
+    pub(super) job: Taken<Job<Db>>,
     pub(super) placement: Placement<Db>,
 }
 
@@ -92,7 +82,7 @@ impl<Db: InboxDatabase> Arrivals<Db> {
         Self(Vec::new())
     }
 
-    pub(super) fn push(&mut self, mut job: Job<Db>, placement: Placement<Db>) {
+    pub(super) fn push(&mut self, mut job: Taken<Job<Db>>, placement: Placement<Db>) {
         // No handler runs here, so a redelivery need not be alone.
         job.group_limit = None;
         self.0.push(Arrival { job, placement });
@@ -109,36 +99,31 @@ impl<Db: InboxDatabase> Arrivals<Db> {
 
     /// Removes and returns the next due messages, with distinct ids.
     pub(super) fn next_batch(&mut self) -> Vec<Arrival<Db>> {
-        self.0.retain(|arrival| !is_withdrawn(&arrival.job));
-        let (mut ids, mut held_up) = (HashSet::new(), HashSet::new());
-        let (mut limit, mut bytes) = (None, 0);
+        self.0.retain(|arrival| start(&arrival.job));
+        let (mut batch, mut limit, mut waiting) = (BatchLimit::default(), None, HashSet::new());
         let joins = |Arrival { job, placement }: &mut Arrival<Db>| {
             let may_go =
-                job.check_due() && job.ordering_key.is_none_or(|key| !held_up.contains(&key));
-            let fits = may_go
-                && ids.len() < *limit.get_or_insert(job.group_limit.unwrap_or(MAX_INSERT_ROWS))
-                && (ids.is_empty()
-                    || bytes + job.received.original.payload.len() <= MAX_INSERT_BYTES);
-            if fits {
-                bytes += job.received.original.payload.len();
-            } else {
-                held_up.extend(job.ordering_key);
+                job.check_due() && job.ordering_key.is_none_or(|key| !waiting.contains(&key));
+            let payload = &job.received.original.payload;
+            let fits = may_go && batch.fits(payload, *limit.get_or_insert(job.group_limit));
+            if !fits {
+                waiting.extend(job.ordering_key);
             }
-            fits && ids.insert(placement.id.clone())
+            fits && batch.add(&placement.id, payload)
         };
         self.0.extract_if(.., joins).collect()
     }
 
     /// Returns the time of the earliest retry.
     pub(super) fn next_try(&self) -> Option<Instant> {
-        let until = |arrival: &Arrival<Db>| match arrival.job.status {
-            Status::Waiting { until, .. } => Some(until),
+        let until = |arrival: &Arrival<Db>| match arrival.job.state {
+            JobState::Waiting { until, .. } => Some(until),
             _ => None,
         };
         self.0.iter().filter_map(until).min()
     }
 
-    pub(super) fn into_jobs(self) -> impl Iterator<Item = Job<Db>> {
+    pub(super) fn into_jobs(self) -> impl Iterator<Item = Taken<Job<Db>>> {
         self.0.into_iter().map(|arrival| arrival.job)
     }
 }

@@ -4,24 +4,21 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use inbox_core::__internal::{ErrorClass, Isolation};
-use inbox_core::adapter::Disposition;
 
 use super::deliver::Deliverer;
-use super::leases::Leases;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
-    Begin, Delay, FailureText, FinishedHead, InboxDatabase, Lease, LeaseTerms, LeasedMessage,
+    Begin, FailureText, FinishedHead, InboxDatabase, LeaseTerms, LeasedMessage, LeasedRow,
     Position, REAPER_BATCH_SIZE, RowKind, Session, Subscriptions,
 };
-use crate::dispatch::{Backlog, Dispatcher};
+use crate::dispatch::{Dispatcher, DueWork};
 use crate::log_limit::log_limited;
 use crate::observe::{AlertKind, TaskHealth};
-use crate::process::LeasedRow;
+use crate::origin::{Leases, Settlement, Window};
 use crate::routing::Route;
 use crate::task::timeout;
 
@@ -33,7 +30,7 @@ const MAX_SCANS_PER_LANE: usize = 3;
 
 pub(crate) struct Leaser<Db: InboxDatabase> {
     dispatcher: Arc<Dispatcher<Db>>,
-    leases: Arc<Leases<Db>>,
+    leases: Arc<Leases>,
     deliverer: Deliverer<Db>,
     /// This process's name in the rows that it leases.
     name: String,
@@ -41,19 +38,11 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     /// Kept between rounds in stored mode, so that renewals seldom depend on a busy pool.
     session: Option<Session<Db>>,
     release_at: Option<Instant>,
-    unwritten: Vec<(Lease, Write)>,
+    unwritten: Vec<(Arc<LeasedRow>, Settlement)>,
     /// The ordering keys to advance, by consumer.
-    turns: BTreeMap<String, Vec<FinishedHead>>,
+    finished: BTreeMap<String, Vec<FinishedHead>>,
     renewed_at: Instant,
     health: TaskHealth,
-}
-
-/// The change that an ack or a nack makes to its row.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Write {
-    MarkDone,
-    Remove,
-    Release(Option<Delay>, Option<FailureText>),
 }
 
 impl<Db: InboxDatabase> Leaser<Db> {
@@ -61,8 +50,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
         dispatcher: Arc<Dispatcher<Db>>,
         routes: impl Iterator<Item = &'r Route<Db>>,
     ) -> Self {
+        let lanes = dispatcher.due.lanes.iter();
+        let windows = lanes.map(|lane| Window::new(lane.capacity.clone(), lane.prefetch));
         Self {
-            leases: Arc::new(Leases::new(Arc::clone(&dispatcher))),
+            leases: Leases::new(windows.collect(), Arc::clone(&dispatcher.due.wake_leaser)),
             deliverer: Deliverer::new(&dispatcher, routes),
             name: format!("{}-{:08x}", std::process::id(), fastrand::u32(..)),
             begin: Begin {
@@ -73,14 +64,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
             session: None,
             release_at: None,
             unwritten: Vec::new(),
-            turns: BTreeMap::new(),
+            finished: BTreeMap::new(),
             renewed_at: Instant::now(),
             health: dispatcher.cx.task_health("leases"),
             dispatcher,
         }
     }
 
-    /// Runs until the shutdown, and then until every lease is settled.
+    /// Runs until the shutdown, and then until every lease has ended.
     pub(crate) async fn run(mut self) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let serving = async {
@@ -90,7 +81,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             }
         };
         dispatcher.cx.abort.run_until_cancelled(serving).await;
-        self.deliverer.all_settled().await;
+        self.leases.all_ended().await;
         let ending = async {
             while self.leases.write_at().is_some() || self.has_unwritten() {
                 self.try_round(&mut 0).await;
@@ -111,14 +102,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
 
     /// Returns `false` when the shutdown has begun and no lease is left.
     async fn wait_for_work(&mut self) -> bool {
-        let (stop, backlog) = (&self.dispatcher.cx.stop, &self.dispatcher.backlog);
-        let deliverer = &self.deliverer;
+        let (stop, due) = (&self.dispatcher.cx.stop, &self.dispatcher.due);
+        let leases = &self.leases;
         let rewrite_at = self.has_unwritten().then(|| Instant::now() + LOCK_TIMEOUT);
         loop {
             let times = [self.leases.write_at(), self.renew_at(), rewrite_at];
             let (next, now) = (times.into_iter().flatten().min(), Instant::now());
-            let mut lanes = backlog.lanes.iter().enumerate();
-            let has_work = backlog.has_stale.is_raised()
+            let mut lanes = due.lanes.iter().enumerate();
+            let has_work = due.has_stale.is_raised()
                 || lanes.any(|(number, lane)| {
                     lane.due().contains(&true) && self.leases.wanted(number) > 0
                 });
@@ -126,9 +117,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 return true;
             }
             tokio::select! {
-                () = backlog.wake_leaser.notified() => {}
+                () = due.wake_leaser.notified() => {}
                 () = tokio::time::sleep_until(next.unwrap_or(now).into()), if next.is_some() => {}
-                () = async { stop.cancelled().await; deliverer.all_settled().await } => return false,
+                () = async { stop.cancelled().await; leases.all_ended().await } => return false,
             }
         }
     }
@@ -143,9 +134,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
     }
 
     async fn try_round(&mut self, failures: &mut u32) {
-        let turn = self.dispatcher.cx.write_permit().await;
+        let permit = self.dispatcher.cx.write_permit().await;
         let round = self.round().await;
-        drop(turn);
+        drop(permit);
         let Err(error) = round else {
             *failures = 0;
             self.health.record_success();
@@ -170,14 +161,14 @@ impl<Db: InboxDatabase> Leaser<Db> {
         *failures = failures.saturating_add(1);
         tokio::time::sleep(backoff::reconnect(*failures).min(LOCK_TIMEOUT * 2)).await;
         // The round may have taken a flag without doing its work.
-        self.dispatcher.backlog.needs_full_poll.raise();
-        self.dispatcher.backlog.scheduled.notify_one();
+        self.dispatcher.due.needs_full_poll.raise();
+        self.dispatcher.due.scheduled.notify_one();
     }
 
     async fn round(&mut self) -> sqlx::Result<()> {
         self.leases.shed();
-        for (row, disposition) in self.leases.take_dispositions() {
-            self.record(&row, disposition);
+        for (row, end) in self.leases.take_ended() {
+            self.record(row, end);
         }
         let mut session = match self.session.take() {
             Some(session) => session,
@@ -193,21 +184,20 @@ impl<Db: InboxDatabase> Leaser<Db> {
             self.end_and_renew(&mut session),
         )
         .await?;
-        if self.dispatcher.backlog.has_stale.take() {
+        if self.dispatcher.due.has_stale.take() {
             let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
-            unless_busy(reaped, &mut session, &self.dispatcher.backlog).await?;
+            unless_busy(reaped, &mut session, &self.dispatcher.due).await?;
         }
-        for lane in 0..self.dispatcher.backlog.lanes.len() {
+        for lane in 0..self.dispatcher.due.lanes.len() {
             with_timeout(STATEMENT_LIMIT, "leasing", self.fill(&mut session, lane)).await?;
         }
-        while let Some((consumer, finished)) = self.turns.pop_first() {
+        while let Some((consumer, finished)) = self.finished.pop_first() {
             let advancing = self.advance_keys(&mut session, consumer, &finished);
             let advanced =
                 with_timeout(STATEMENT_LIMIT, "advancing ordering keys", advancing).await;
-            unless_busy(advanced, &mut session, &self.dispatcher.backlog).await?;
+            unless_busy(advanced, &mut session, &self.dispatcher.due).await?;
         }
-        if self.dispatcher.backlog.has_stored()
-            && self.release_at.is_none_or(|at| at > Instant::now())
+        if self.dispatcher.due.has_stored() && self.release_at.is_none_or(|at| at > Instant::now())
         {
             // A new session is in a transaction until its first use, which this round may not have made.
             with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await?;
@@ -218,34 +208,23 @@ impl<Db: InboxDatabase> Leaser<Db> {
         Ok(())
     }
 
-    fn record(&mut self, row: &LeasedRow, disposition: Disposition) {
-        let write = match disposition {
-            Disposition::Nack { delay } => {
-                let is_requested = row.is_wait_requested.load(Relaxed);
-                let delay = delay.map(|time| Delay { time, is_requested });
-                Some(Write::Release(delay, row.last_error.get().cloned()))
-            }
-            _ if row.is_done.load(Relaxed) => None,
-            // A dead letter has ended its lease already, and stays as it is.
-            _ if matches!(row.kind, RowKind::Stored(_)) => Some(Write::MarkDone),
-            _ => Some(Write::Remove),
-        };
-        self.unwritten.extend(write.map(|write| (row.lease, write)));
-        if let (Disposition::Ack, Some(ordering_key)) =
-            (disposition, row.kind.ordering_key().cloned())
-        {
+    fn record(&mut self, row: Arc<LeasedRow>, end: Settlement) {
+        if let (false, Some(ordering_key)) = (end.is_release(), row.kind.ordering_key().cloned()) {
             // The row behind a replayed one is probably replayed too. Any other such head is left to the poller.
             if row.is_retry
-                && let Some(lane) = self.dispatcher.backlog.lane(&row.consumer)
+                && let Some(lane) = self.dispatcher.due.lane(&row.consumer)
             {
                 lane.retries.cursor.rewind(lane.new.cursor.reached());
                 lane.retries.is_due.raise();
             }
             let (consumer, row) = (row.consumer.clone(), row.lease.row);
-            self.turns
+            self.finished
                 .entry(consumer)
                 .or_default()
                 .push(FinishedHead { row, ordering_key });
+        }
+        if end != Settlement::Done {
+            self.unwritten.push((row, end));
         }
     }
 
@@ -263,32 +242,32 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 .await?;
         }
         let mut alike = BTreeMap::<_, Vec<_>>::new();
-        for (lease, write) in &self.unwritten {
-            alike.entry(write).or_default().push(*lease);
-            leases.push(*lease);
+        for (row, end) in &self.unwritten {
+            let stays = *end == Settlement::Finish && matches!(row.kind, RowKind::Stored(_));
+            alike.entry((end, stays)).or_default().push(row.lease);
+            leases.push(row.lease);
         }
-        for (write, leases) in &alike {
-            match *write {
-                Write::MarkDone => rows.mark_done(leases).await?,
-                Write::Remove => rows.remove(leases).await?,
-                Write::Release(delay, error) => {
-                    rows.release(leases, *delay, error.as_ref()).await?
+        for (&(end, stays), leases) in &alike {
+            match end {
+                Settlement::Done => {}
+                Settlement::Finish if stays => rows.mark_done(leases).await?,
+                Settlement::Finish => rows.remove(leases).await?,
+                Settlement::Release { delay, error } => {
+                    rows.release(leases, *delay, error.as_ref()).await?;
                 }
             }
         }
-        let has_released = alike
-            .keys()
-            .any(|write| matches!(write, Write::Release(..)));
-        let held = rows.still_held(&leases).await?;
+        let has_released = alike.keys().any(|(end, _)| end.is_release());
+        let leased = rows.still_leased(&leases).await?;
         session.commit().await?;
-        self.leases.keep_only(&held);
+        self.leases.keep_only(&leased);
         self.unwritten
-            .retain(|(lease, _)| held.contains(&lease.row));
+            .retain(|(row, _)| leased.contains(&row.lease.row));
         if renews {
             self.renewed_at = now;
         }
         if has_released {
-            self.dispatcher.backlog.scheduled.notify_one();
+            self.dispatcher.due.scheduled.notify_one();
         }
         Ok(())
     }
@@ -300,7 +279,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         let forgotten = session.messages().finished_heads().await?;
         session.commit().await?;
         if leases.max(forgotten.len()) >= REAPER_BATCH_SIZE {
-            self.dispatcher.backlog.needs_full_poll.raise();
+            self.dispatcher.due.needs_full_poll.raise();
         }
         if leases > 0 {
             log_limited!(
@@ -309,13 +288,13 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 leases,
                 "leases have expired; their messages will be retried"
             );
-            self.dispatcher.backlog.scheduled.notify_one();
+            self.dispatcher.due.scheduled.notify_one();
         }
-        for (consumer, turn) in forgotten {
-            let turns = self.turns.entry(consumer).or_default();
+        for (consumer, head) in forgotten {
+            let heads = self.finished.entry(consumer).or_default();
             // Rounds that keep failing find the same heads each time.
-            if !turns.contains(&turn) {
-                turns.push(turn);
+            if !heads.contains(&head) {
+                heads.push(head);
             }
         }
         Ok(())
@@ -342,7 +321,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         subscriptions: &'a Subscriptions,
         finished: &'a [FinishedHead],
     ) -> LeaseTerms<'a> {
-        let lane = self.dispatcher.backlog.lane(&subscriptions.consumer);
+        let lane = self.dispatcher.due.lane(&subscriptions.consumer);
         LeaseTerms {
             begin: &self.begin,
             subscriptions,
@@ -359,12 +338,12 @@ impl<Db: InboxDatabase> Leaser<Db> {
     /// Fills a lane's window. Retries and new messages each get their share, and then what the others have left.
     async fn fill(&mut self, session: &mut Session<Db>, lane: usize) -> sqlx::Result<()> {
         let (dispatcher, mut wanted) = (Arc::clone(&self.dispatcher), self.leases.wanted(lane));
-        let backlog = &dispatcher.backlog.lanes[lane];
-        if self.turns.contains_key(backlog.name()) {
-            backlog.new.is_due.raise();
+        let due = &dispatcher.due.lanes[lane];
+        if self.finished.contains_key(due.name()) {
+            due.new.is_due.raise();
         }
         for _ in 0..MAX_SCANS_PER_LANE {
-            let (is_retry, limit) = match backlog.due() {
+            let (is_retry, limit) = match due.due() {
                 [false, false] => break,
                 [true, true] => self.leases.share(lane, wanted),
                 [_, is_retry] => (is_retry, wanted),
@@ -383,31 +362,27 @@ impl<Db: InboxDatabase> Leaser<Db> {
         limit: usize,
     ) -> sqlx::Result<usize> {
         let dispatcher = &self.dispatcher;
-        let backlog = &dispatcher.backlog.lanes[lane];
-        let rows = if is_retry {
-            &backlog.retries
-        } else {
-            &backlog.new
-        };
+        let due = &dispatcher.due.lanes[lane];
+        let rows = if is_retry { &due.retries } else { &due.new };
         if limit == 0 || dispatcher.cx.stop.is_cancelled() || !rows.is_due.take() {
             return Ok(0);
         }
         // The first poll after the resume finds the lane due again.
-        if dispatcher.is_paused(backlog.name()) {
+        if dispatcher.is_paused(due.name()) {
             return Ok(0);
         }
         if self.leases.is_empty() {
             self.renewed_at = Instant::now();
         }
-        let finished = self.turns.remove(backlog.name()).unwrap_or_default();
+        let finished = self.finished.remove(due.name()).unwrap_or_default();
         let terms = LeaseTerms {
             is_retry,
             limit,
             from: rows.cursor.take_start(),
-            ..self.terms(&backlog.subscriptions, &finished)
+            ..self.terms(&due.subscriptions, &finished)
         };
-        let mut reached = dispatcher.backlog.horizon();
-        let leased = advance_and_lease(session, terms, &dispatcher.backlog).await?;
+        let mut reached = dispatcher.due.horizon();
+        let leased = advance_and_lease(session, terms, &dispatcher.due).await?;
         let count = leased.len();
         if count == limit {
             let last = leased.iter().map(|message| message.position).max();
@@ -417,23 +392,20 @@ impl<Db: InboxDatabase> Leaser<Db> {
         rows.cursor.advance(reached);
         for message in leased {
             self.deliverer
-                .deliver(dispatcher, &self.leases, lane, is_retry, message)
-                .await;
+                .deliver(dispatcher, &self.leases, lane, message);
         }
         Ok(count)
     }
 }
 
-/// Leases even if the consumer's lock is held elsewhere. The next poll finds the keys that were not advanced.
+/// Leases even if the consumer's lock is taken. The next poll finds the keys that were not advanced.
 async fn advance_and_lease<Db: InboxDatabase>(
     session: &mut Session<Db>,
     mut terms: LeaseTerms<'_>,
-    backlog: &Backlog,
+    due: &DueWork,
 ) -> sqlx::Result<Vec<LeasedMessage>> {
     match session.lease(&terms).await {
-        Err(error) if !terms.finished.is_empty() => {
-            unless_busy(Err(error), session, backlog).await?
-        }
+        Err(error) if !terms.finished.is_empty() => unless_busy(Err(error), session, due).await?,
         leased => return leased,
     }
     terms.finished = &[];
@@ -444,11 +416,11 @@ async fn advance_and_lease<Db: InboxDatabase>(
 async fn unless_busy<Db: InboxDatabase>(
     done: sqlx::Result<()>,
     session: &mut Session<Db>,
-    backlog: &Backlog,
+    due: &DueWork,
 ) -> sqlx::Result<()> {
     match done {
         Err(error) if Db::classify(&error) == ErrorClass::Transient => {
-            backlog.needs_full_poll.raise();
+            due.needs_full_poll.raise();
             with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await
         }
         done => done,

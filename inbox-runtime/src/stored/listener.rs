@@ -21,13 +21,13 @@ pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
             &dispatcher.cx.pool,
             dispatcher.cx.session_config.statements(),
             |heard| match heard {
-                Notification::Stored(consumer) => dispatcher.backlog.record_stored(consumer),
+                Notification::Stored(consumer) => dispatcher.due.record_stored(consumer),
                 Notification::Published => dispatcher.cx.published.notify_one(),
                 // Poll for messages that arrived while no connection was listening.
                 Notification::Listening => {
                     failures = 0;
                     health.record_success();
-                    dispatcher.backlog.scheduled.notify_one();
+                    dispatcher.due.scheduled.notify_one();
                     dispatcher.cx.published.notify_one();
                 }
             },

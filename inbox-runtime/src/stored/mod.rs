@@ -6,17 +6,15 @@
 //! ```text
 //! poller, listener, store ──── "due" ─► leaser ── deliver ─► dispatch
 //!                                         ▲                     │
-//!                                         └──── leases ◄─ ack or nack
+//!                                         └─ origin/leases.rs ◄─┘ end
 //! ```
 
 mod arrivals;
 mod deliver;
 mod leaser;
-mod leases;
 mod listener;
 mod poller;
 mod store;
-mod window;
 
 pub(crate) use leaser::Leaser;
 pub(crate) use listener::listen;

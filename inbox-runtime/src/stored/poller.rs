@@ -27,7 +27,7 @@ pub(crate) struct Poller<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Poller<Db> {
     pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
         Self {
-            consumers: dispatcher.backlog.subscriptions(),
+            consumers: dispatcher.due.subscriptions(),
             full_polls: FullPolls::new(Duration::ZERO),
             position: Position::START,
             dispatcher,
@@ -73,7 +73,7 @@ impl<Db: InboxDatabase> Poller<Db> {
             dispatcher.cx.sleep(MIN_POLL_INTERVAL).await;
             tokio::select! {
                 _ = dispatcher.cx.sleep(pause.saturating_sub(MIN_POLL_INTERVAL)) => {}
-                () = dispatcher.backlog.scheduled.notified() => {}
+                () = dispatcher.due.scheduled.notified() => {}
             }
         }
     }
@@ -81,12 +81,12 @@ impl<Db: InboxDatabase> Poller<Db> {
     /// Flags the lanes that are due, and returns the time until the next poll is needed.
     async fn poll(&mut self) -> sqlx::Result<Duration> {
         let dispatcher = Arc::clone(&self.dispatcher);
-        let lanes = &dispatcher.backlog.lanes;
+        let lanes = &dispatcher.due.lanes;
         let mut conn = Checkout::with_own_limits(&dispatcher.cx.pool).await?;
         let mut rows = StoredRows::<Db>::new(conn.get(), dispatcher.cx.session_config.statements());
         let began = Instant::now();
         let is_full =
-            dispatcher.backlog.needs_full_poll.take() || self.full_polls.time_left().is_zero();
+            dispatcher.due.needs_full_poll.take() || self.full_polls.time_left().is_zero();
         let from = if is_full {
             Position::START
         } else {
@@ -102,7 +102,7 @@ impl<Db: InboxDatabase> Poller<Db> {
             pause = pause.min(self.full_polls.time_left());
         }
         self.position = found.horizon;
-        dispatcher.backlog.record_horizon(found.horizon);
+        dispatcher.due.record_horizon(found.horizon);
         dispatcher.cx.clock.record(found.now);
         dispatcher.apply_controls(found.paused, found.standbys, began);
         dispatcher.breakers.apply_closings(found.breaker_closings);
@@ -110,11 +110,11 @@ impl<Db: InboxDatabase> Poller<Db> {
         for (rows, first_due) in all_rows.zip(found.first_due.into_flattened()) {
             if let Some(position) = first_due {
                 rows.cursor.rewind(position);
-                dispatcher.backlog.record_due(rows);
+                dispatcher.due.record_due(rows);
             }
         }
         if found.has_stale {
-            dispatcher.backlog.record_stale();
+            dispatcher.due.record_stale();
         }
         conn.finish().await?;
         Ok(pause)

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -16,13 +15,12 @@ use super::arrivals::{Arrival, Arrivals, Placement};
 use crate::backoff::PERSISTENT_AFTER;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::{Context, SessionPurpose};
-use crate::db::{InboxDatabase, Position, Session, StoreOutcome, is_held_up};
+use crate::db::{InboxDatabase, Position, Session, StoreOutcome, is_locked_out};
 use crate::dispatch::Dispatcher;
-use crate::dispatch::{Job, Settler, Status, Taken};
+use crate::dispatch::{Job, JobState, Settler, Taken};
 use crate::observe::FailPoint;
 use crate::process::{
-    Cause, Connection, Fault, Finished, Retry, dead_letter_late, finish_copy, infrastructure,
-    not_stored,
+    self, Cause, Connection, Fault, Finished, Retry, finish_unstored, infrastructure, not_stored,
 };
 
 const STORING: &str = "storing the message";
@@ -30,12 +28,12 @@ const STORING: &str = "storing the message";
 /// Runs until the shutdown. Jobs that are not stored by then go to the queue, and are nacked from there.
 pub(crate) async fn run_store<Db: InboxDatabase>(
     dispatcher: Arc<Dispatcher<Db>>,
-    mut arrivals: UnboundedReceiver<Job<Db>>,
+    mut arrivals: UnboundedReceiver<Taken<Job<Db>>>,
 ) {
     let _when_it_panics = dispatcher.cx.stop.clone().drop_guard();
     let settler = &mut Settler::new(&dispatcher, SessionPurpose::Storing);
     let mut queues: Vec<_> = dispatcher
-        .backlog
+        .due
         .lanes
         .iter()
         .map(|_| Arrivals::new())
@@ -53,7 +51,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
             };
             enqueue(settler, &mut queues, job).await;
         }
-        // Consumers take turns, so that one whose lock is held elsewhere does not starve the others.
+        // Consumers take turns, so that one whose lock is taken does not starve the others.
         let mut may_have_more = false;
         for queue in &mut queues {
             let mut batch = queue.next_batch();
@@ -64,7 +62,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
             }
         }
         // Without a stored handler, the pool has no connection reserved for this task.
-        if !dispatcher.backlog.has_stored() {
+        if !dispatcher.due.has_stored() {
             settler.conn.return_to_pool();
         }
         settler.conn.release();
@@ -79,23 +77,20 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
         }
     }
     arrivals.close();
-    for job in queues
-        .into_iter()
-        .flat_map(Arrivals::into_jobs)
+    let queued = queues.into_iter().flat_map(Arrivals::into_jobs);
+    queued
         .chain(arrived)
-    {
-        dispatcher.queue.push(job);
-    }
+        .for_each(|job| dispatcher.queue.push_again(job));
     while let Some(job) = arrivals.recv().await {
-        dispatcher.queue.push(job);
+        dispatcher.queue.push_again(job);
     }
 }
 
 /// Waits for the next arrival, but not beyond the next try.
 async fn next<Db: InboxDatabase>(
-    arrivals: &mut UnboundedReceiver<Job<Db>>,
+    arrivals: &mut UnboundedReceiver<Taken<Job<Db>>>,
     next_try: Option<Instant>,
-) -> Option<Job<Db>> {
+) -> Option<Taken<Job<Db>>> {
     match next_try {
         Some(until) => tokio::time::timeout_at(until.into(), arrivals.recv())
             .await
@@ -108,22 +103,22 @@ async fn next<Db: InboxDatabase>(
 async fn enqueue<Db: InboxDatabase>(
     settler: &mut Settler<'_, Db>,
     queues: &mut [Arrivals<Db>],
-    mut job: Job<Db>,
+    mut job: Taken<Job<Db>>,
 ) {
     match Placement::of(&job) {
         Ok(placement) => queues[placement.subscriber.lane].push(job, placement),
-        Err(_) if job.is_revoked() => {}
+        Err(_) if !job.start() => {}
         Err(why) if job.check_due() && settler.dispatcher.breakers.admit(&mut job) => {
-            settler.settle_invalid(Taken::unowned(job), why).await;
+            settler.settle_invalid(job, why).await;
         }
-        Err(_) => settler.settle([Taken::unowned(job)]).await,
+        Err(_) => settler.settle([job]).await,
     }
 }
 
 /// Stores a batch, then acks and removes the finished jobs. A failed batch is retried in halves.
 async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
     let (dispatcher, count) = (settler.dispatcher, batch.len());
-    let cursor = &dispatcher.backlog.lanes[batch[0].placement.subscriber.lane]
+    let cursor = &dispatcher.due.lanes[batch[0].placement.subscriber.lane]
         .new
         .cursor;
     let reached = cursor.reached();
@@ -138,27 +133,17 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                     .hook
                     .reach(FailPoint::AfterStore, arrival.placement.id.as_str());
                 if arrival.placement.not_before.is_some() {
-                    dispatcher.backlog.scheduled.notify_one();
+                    dispatcher.due.scheduled.notify_one();
                 }
                 Ok(match arrival.is_parked() {
                     true => Finished::Parked,
                     false => Finished::Stored,
                 })
             }
-            Ok(StoreOutcome::Known(known)) => {
-                let key = arrival.placement.key();
-                finish_copy(&mut settler.conn, &arrival.job.message(), key, known).await
-            }
-            Ok(StoreOutcome::Late) => {
+            Ok(found) => {
                 let Placement { subscriber, id, .. } = &arrival.placement;
-                dead_letter_late(
-                    &mut settler.conn,
-                    &subscriber.handler,
-                    arrival.job.message(),
-                    id,
-                )
-                .boxed()
-                .await
+                let (conn, message) = (&mut settler.conn, arrival.job.message());
+                finish_unstored(conn, &subscriber.handler, message, id, found).await
             }
             Err(_) if count > 1 => Err(Retry::new(Cause::Regroup(count.div_ceil(2)))),
             Err(retry) => Err(*retry),
@@ -170,11 +155,13 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
     // Also for duplicates, which our own in-doubt commit may have stored.
     if results.is_ok() {
         dispatcher
-            .backlog
+            .due
             .record_stored(batch[0].placement.key().consumer);
     }
-    let finished = batch.extract_if(.., |arrival| arrival.job.status == Status::Finished);
-    let finished = Vec::from_iter(finished.map(|arrival| Taken::unowned(arrival.job)));
+    let finished = batch.extract_if(.., |arrival| {
+        matches!(arrival.job.state, JobState::Finished(_))
+    });
+    let finished = Vec::from_iter(finished.map(|arrival| arrival.job));
     settler.settle(finished).await;
 }
 
@@ -195,7 +182,7 @@ async fn transact<Db: InboxDatabase>(
         Err(error) => error,
     };
     // The next try finds a copy, so a violation that keeps coming back has another cause.
-    let met_a_copy = batch[0].job.history.conflicts < PERSISTENT_AFTER
+    let met_a_copy = batch[0].job.progress.conflicts < PERSISTENT_AFTER
         && error
             .as_database_error()
             .is_some_and(|error| error.is_unique_violation());
@@ -209,7 +196,7 @@ async fn transact<Db: InboxDatabase>(
             not_stored(&alone.job.message(), STORING, &error)
         }
         // The first failure may only mean that an idle connection was lost.
-        [alone] if alone.job.history.uncounted_tries > 0 && !is_held_up::<Db>(&error) => {
+        [alone] if alone.job.progress.uncounted_tries > 0 && !is_locked_out::<Db>(&error) => {
             not_stored(&alone.job.message(), STORING, &error)
         }
         _ => infrastructure(STORING, &error),
@@ -225,11 +212,7 @@ async fn insert<Db: InboxDatabase>(
     let consumer = batch[0].placement.key().consumer;
     let received: Vec<_> = batch.iter().map(Arrival::received).collect();
     session.begin(&cx.begin).await?;
-    let mut rows = session.messages();
-    let results = rows.store(consumer, &received, reached).await?;
-    if cx.settings.listen_notify && results.contains(&StoreOutcome::Stored) {
-        Db::notify(rows, consumer).await?;
-    }
+    let results = process::store(cx, session, consumer, &received, reached).await?;
     for arrival in batch {
         cx.hook
             .reach(FailPoint::BeforeStore, arrival.placement.id.as_str());

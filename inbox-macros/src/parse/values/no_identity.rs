@@ -1,7 +1,7 @@
-//! The names that cannot identify a message or hold its creation time.
-//!
-//! The attribute and `build()` must agree, and the macros cannot import the core, so both crates have this file.
-//! A test in the macros compares the two. It is not a symbolic link, because Git on Windows does not check those out.
+// The names that cannot identify a message or hold its creation time.
+//
+// The attribute and `build()` must agree, and this crate can export only macros. So the runtime gets this file through
+// the macro `no_identity!`, and it can have neither imports nor inner attributes.
 
 /// Names of values that brokers and transports attach, grouped by the reason why they cannot identify a message. The
 /// names are lowercase, without separators.

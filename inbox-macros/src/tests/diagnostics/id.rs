@@ -3,19 +3,6 @@
 use crate::tests::support::{PRODUCER_ID, assert_options};
 
 #[test]
-fn the_macro_and_the_core_reject_the_same_names() {
-    let core = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../inbox-core/src/message/no_identity.rs"
-    );
-    assert!(
-        std::fs::read_to_string(core).expect(core)
-            == include_str!("../../parse/values/no_identity.rs"),
-        "the two files named `no_identity.rs` differ; copy the edited one over the other"
-    );
-}
-
-#[test]
 fn a_producers_sequence_number_can_be_part_of_an_id() {
     assert_options(&[(
         r#"consumer = "c", id = "(payload:/order|header:sequence)""#,

@@ -1,10 +1,11 @@
 //! The latest actions that this process has started.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use inbox_runtime::admin::AdminError;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::format::with_causes;
@@ -39,7 +40,7 @@ impl Started {
         now: SystemTime,
         action: impl Future<Output = Result<Outcome, AdminError>> + Send + 'static,
     ) -> Result<JoinHandle<Result<Outcome, AdminError>>, SystemTime> {
-        let (mut all, end) = (self.lock(), Arc::new(OnceLock::new()));
+        let (mut all, end) = (self.0.lock(), Arc::new(OnceLock::new()));
         let is_same = |it: &&Entry| {
             it.confirmation == confirmation && !matches!(it.end.get(), Some(Stage::Failed(_)))
         };
@@ -64,12 +65,8 @@ impl Started {
 
     /// Returns `None` for an action of another process.
     pub(super) fn stage(&self, started_at: SystemTime) -> Option<Stage> {
-        let all = self.lock();
+        let all = self.0.lock();
         let entry = all.iter().find(|it| it.started_at == started_at)?;
         Some(entry.end.get().cloned().unwrap_or(Stage::Running))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

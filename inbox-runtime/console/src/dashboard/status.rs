@@ -20,13 +20,13 @@ const MAX_AGE: Duration = Duration::from_secs(15);
 type Reading = Result<Arc<Status>, PageError>;
 
 /// A value, and when it was read.
-type Slot<T> = Arc<Mutex<Option<(Instant, T)>>>;
+type Cached<T> = Arc<Mutex<Option<(Instant, T)>>>;
 
 #[derive(Default)]
 pub(super) struct SharedStatus {
     /// A running read holds this lock.
-    latest: Slot<Reading>,
-    last_success: Slot<Arc<Status>>,
+    latest: Cached<Reading>,
+    last_success: Cached<Arc<Status>>,
 }
 
 impl SharedStatus {

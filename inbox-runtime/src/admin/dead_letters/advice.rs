@@ -7,7 +7,7 @@ use super::cases::{SHARED, TWICE, cases, force, force_runs, has_first, shares_st
 use super::handle::ReplayCheck;
 use super::policy::{Decision, Facts, Force, Refusal, decide};
 use crate::admin::AdminError;
-use crate::db::{DeadLetterEntry, DeadLetterReason, Holder};
+use crate::db::{DeadLetterEntry, DeadLetterReason, Whose};
 use crate::wording::shell_word;
 
 /// Explains a refusal, and names its exit.
@@ -82,7 +82,7 @@ pub(super) fn check(entry: &DeadLetterEntry, facts: &Facts, is_local: bool) -> R
             Some(error.to_string())
         }
     };
-    let is_processed = facts.traces.claim == Some(Holder::Own);
+    let is_processed = facts.traces.claim == Some(Whose::Own);
     // Otherwise, the message may have run under an id that its dead letter does not know.
     let is_known = is_processed || (facts.has_id && !facts.is_id_taken());
     let is_harmful = plain == Decision::Duplicate || (shares_steps(facts) && has_first(facts));
@@ -100,7 +100,7 @@ fn force_risk(facts: &Facts) -> &'static str {
         _ if !facts.is_open => {
             "It was already replayed or discarded. If it has taken effect, it is applied twice."
         }
-        (Some(Holder::Own), _) => "It was already processed, and may be applied a second time.",
+        (Some(Whose::Own), _) => "It was already processed, and may be applied a second time.",
         (_, true) if has_first(facts) => {
             "Another message with its id has run. A retry of that one is applied twice, and another event reuses its \
              saved call results instead of making those calls."

@@ -3,7 +3,7 @@
 //! Either the id is wrong, or the message is a correction, a retry or another event. There is always one case for each.
 
 use super::policy::{Decision, Facts, Force, Refusal, decide};
-use crate::db::{DeadLetterReason, Holder};
+use crate::db::{DeadLetterReason, Whose};
 
 const REPAIR: &str = "https://docs.rs/inbox-runtime/latest/inbox_runtime/guide/repairing_ids/";
 
@@ -112,7 +112,7 @@ fn correction(facts: &Facts) -> ReplayCase {
             [discard(first), force(id)],
             "If they are different events, the first one is lost.",
         ),
-        None if facts.traces.waiting == Some(Holder::Other) => case(
+        None if facts.traces.waiting == Some(Whose::Other) => case(
             format!("{corrects} one that has yet to finish."),
             "Let that one finish, or dead-letter it. Then look at the cases again:",
             [format!("inbox dead-letters show {id}")],
@@ -237,12 +237,12 @@ pub(super) fn force_runs(facts: &Facts) -> bool {
 
 /// Returns `true` if another message with the id was processed, or still will be.
 pub(super) fn has_first(facts: &Facts) -> bool {
-    [facts.traces.claim, facts.traces.done, facts.traces.waiting].contains(&Some(Holder::Other))
+    [facts.traces.claim, facts.traces.done, facts.traces.waiting].contains(&Some(Whose::Other))
 }
 
 /// Returns `true` if a run under the same id could take another message's result, and so never make its own call.
 pub(super) fn shares_steps(facts: &Facts) -> bool {
-    let has_other = facts.is_id_taken() || facts.traces.claim == Some(Holder::Other);
+    let has_other = facts.is_id_taken() || facts.traces.claim == Some(Whose::Other);
     has_other && facts.traces.may_have_other_step
 }
 
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn no_facts_give_a_case_that_repeats_a_call_or_hides_a_correction() {
         let rng = &mut fastrand::Rng::with_seed(0);
-        let holder = |rng: &mut fastrand::Rng| rng.bool().then_some(Holder::Other);
+        let whose = |rng: &mut fastrand::Rng| rng.bool().then_some(Whose::Other);
         for _ in 0..2_000 {
             let facts = Facts {
                 id: 7,
@@ -265,10 +265,10 @@ mod tests {
                 is_rerun: false,
                 may_have_expired: false,
                 traces: Traces {
-                    claim: holder(rng),
+                    claim: whose(rng),
                     has_applied_rerun: false,
-                    waiting: holder(rng),
-                    done: holder(rng),
+                    waiting: whose(rng),
+                    done: whose(rng),
                     blocked_by: [None, Some(6), Some(8)][rng.usize(..3)],
                     may_have_own_step: rng.bool(),
                     may_have_other_step: rng.bool(),

@@ -101,7 +101,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         entries: &[DeadLetterEntry],
         force: Force,
     ) -> Result<ReplayOutcome, AdminError> {
-        let keys = Vec::from_iter(entries.iter().filter_map(|it| key_to_hold(it, force)));
+        let keys = Vec::from_iter(entries.iter().filter_map(|it| key_to_claim(it, force)));
         // The claim of a rerun also locks one that exists. It fails only if another operator has just forced this one.
         let rerun = match entries {
             [entry] => Some(new_rerun(entry)),
@@ -122,7 +122,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
                 return Err(AdminError::DeadLetterNotFound { id: entry.id.0 });
             }
             // A copy or a replay has reopened it with another reason, so the wrong claim is held, or none.
-            if key_to_hold(locked, force) != key_to_hold(entry, force) {
+            if key_to_claim(locked, force) != key_to_claim(entry, force) {
                 return Err(AdminError::busy(&subject(entry.id.0), None));
             }
         }
@@ -134,8 +134,8 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         let without_traces = session.messages().without_traces(&all_locked).await?;
         let mut replays = Vec::new();
         for entry in &all_locked {
-            let held = key_to_hold(entry, force);
-            let has_new_claim = held.is_some() && !session.holds_committed_claim();
+            let key = key_to_claim(entry, force);
+            let has_new_claim = key.is_some() && !session.has_committed_claim();
             let is_alone = has_new_claim && without_traces.contains(&entry.id.0);
             let facts = match is_alone {
                 true => {
@@ -144,7 +144,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
                 false => gather::<Db>(session.tx(), statements, entry, has_new_claim).await?,
             };
             // Without a key, `queue` would have the id read again, which only `ReadId` has found safe.
-            let claimed = || held.ok_or_else(|| not_claimed(entry));
+            let claimed = || key.ok_or_else(|| not_claimed(entry));
             let (key, rerun) = match decide(&facts, force) {
                 Decision::Run => (Some(claimed()?), None),
                 Decision::ReadId => (None, None),
@@ -305,7 +305,7 @@ const fn has_changed(before: &DeadLetterEntry, now: &DeadLetterEntry) -> bool {
 }
 
 /// Returns the key whose claim a replay holds, because the message may be queued under it.
-fn key_to_hold(entry: &DeadLetterEntry, force: Force) -> Option<ClaimKey<'_>> {
+fn key_to_claim(entry: &DeadLetterEntry, force: Force) -> Option<ClaimKey<'_>> {
     match force {
         Force::ByNumber => ClaimKey::of_forced_replay(entry),
         _ => ClaimKey::of_dead_letter(entry).filter(|_| !entry.failed_for_taken_id()),

@@ -5,8 +5,8 @@
 use crate::db::DeadLetterReason::{
     self, Blocked, Collision, EscapedWrites, HandlerCommitted, InvalidCreatedAt, Late, Unknown,
 };
-use crate::db::Holder::{Other, Own};
 use crate::db::Traces;
+use crate::db::Whose::{Other, Own};
 
 /// The risk that the operator has accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -274,7 +274,7 @@ mod tests {
     #[test]
     fn no_facts_let_a_replay_repeat_anything_without_the_force_for_it() {
         let rng = &mut fastrand::Rng::with_seed(0);
-        let holder = |rng: &mut fastrand::Rng| [None, None, Some(Own), Some(Other)][rng.usize(..4)];
+        let whose = |rng: &mut fastrand::Rng| [None, None, Some(Own), Some(Other)][rng.usize(..4)];
         for reason in all_reasons().cycle().take(50_000) {
             let facts = Facts {
                 is_open: rng.bool(),
@@ -282,10 +282,10 @@ mod tests {
                 is_rerun: rng.bool(),
                 may_have_expired: rng.bool(),
                 traces: Traces {
-                    claim: holder(rng),
+                    claim: whose(rng),
                     has_applied_rerun: rng.bool(),
-                    waiting: holder(rng),
-                    done: holder(rng),
+                    waiting: whose(rng),
+                    done: whose(rng),
                     blocked_by: [None, None, Some(6), Some(8)][rng.usize(..4)],
                     may_have_own_step: rng.bool(),
                     may_have_other_step: rng.bool(),

@@ -2,20 +2,21 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use inbox_core::adapter::{
     Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::cursor::Cursor;
+use super::cursor::TickCursor;
 use super::message;
-use crate::brokers::common::{lock, next_token};
+use crate::brokers::common::next_token;
 
-pub(super) fn open(cursor: Cursor, prefetch: NonZeroUsize, now: Timestamp) -> Assignment {
+pub(super) fn open(cursor: TickCursor, prefetch: NonZeroUsize, now: Timestamp) -> Assignment {
     let settler = Arc::new(Settler::default());
     let ticker = Ticker {
         cursor,
@@ -28,7 +29,7 @@ pub(super) fn open(cursor: Cursor, prefetch: NonZeroUsize, now: Timestamp) -> As
 }
 
 struct Ticker {
-    cursor: Cursor,
+    cursor: TickCursor,
     prefetch: NonZeroUsize,
     opened_at: Timestamp,
     is_stopped: bool,
@@ -50,7 +51,7 @@ struct Unacked {
 
 impl Ticker {
     fn take(&mut self, now: Timestamp) -> Option<Delivery> {
-        let mut unacked = lock(&self.settler.unacked);
+        let mut unacked = self.settler.unacked.lock();
         if unacked.delivered.len() >= self.prefetch.get() {
             return None;
         }
@@ -97,7 +98,7 @@ impl Settle for Settler {
         &self,
         dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>> {
-        let mut unacked = lock(&self.unacked);
+        let mut unacked = self.unacked.lock();
         let settle = |(token, disposition): (SettleToken, Disposition)| {
             let at = unacked
                 .delivered
@@ -129,7 +130,7 @@ mod tests {
         // Open between the first two ticks after the Unix epoch.
         let opened_at = "1970-01-01T01:30Z".parse().unwrap();
         let schedule = Schedule::new("@hourly", "UTC").unwrap();
-        let cursor = Cursor::new("settle".into(), schedule, Duration::MAX, opened_at);
+        let cursor = TickCursor::new("settle".into(), schedule, Duration::MAX, opened_at);
         let Assignment {
             mut deliveries,
             settle,

@@ -10,7 +10,7 @@ use super::schedule::Schedule;
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// A position in a schedule.
-pub(super) struct Cursor {
+pub(super) struct TickCursor {
     pub(super) name: String,
     schedule: Schedule,
     catch_up: Duration,
@@ -20,7 +20,7 @@ pub(super) struct Cursor {
     next: Option<Timestamp>,
 }
 
-impl Cursor {
+impl TickCursor {
     /// Starts at `catch_up` before `now`, because only the claims show which of those ticks were missed.
     pub(super) fn new(
         name: String,
@@ -90,7 +90,7 @@ mod tests {
     fn ticks_are_caught_up_within_bounds_whatever_the_clock_does() {
         let at = |time: &str| format!("2026-12-24T{time}Z").parse().unwrap();
         let schedule = Schedule::new("@hourly", "UTC").unwrap();
-        let mut cursor = Cursor::new(
+        let mut cursor = TickCursor::new(
             "settle".into(),
             schedule,
             Duration::from_hours(2),

@@ -11,7 +11,7 @@ use inbox_core::adapter::{
 use jiff::Timestamp;
 
 use super::assignment;
-use super::cursor::Cursor;
+use super::cursor::TickCursor;
 use super::message::{MAX_NAME_BYTES, envelope};
 use super::schedule::Schedule;
 
@@ -194,7 +194,7 @@ impl Source for Cron {
         if let Some(next) = schedule.after(now) {
             tracing::info!(schedule = self.name, %next, "scheduled the next tick");
         }
-        let cursor = Cursor::new(self.name.clone(), schedule, self.catch_up, now);
+        let cursor = TickCursor::new(self.name.clone(), schedule, self.catch_up, now);
         Ok(assignment::open(cursor, prefetch, now))
     }
 }

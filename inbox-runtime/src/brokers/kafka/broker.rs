@@ -12,7 +12,6 @@ use rdkafka::types::RDKafkaConfRes;
 use super::context::{Client, Context};
 use super::settings::Settings;
 use super::token::Token;
-use crate::brokers::common::lock;
 use crate::brokers::endpoint::{Credentials, Endpoint, Locator, ONLY_NATS, redacted};
 use crate::brokers::tls::{TLS_REMEDY, Tls};
 
@@ -114,7 +113,7 @@ impl Kafka {
     /// Builds a client's configuration: `own` overrides the cluster's settings, which override `defaults`.
     pub(super) fn config(&self, defaults: &[(&str, &str)], own: &Settings) -> ClientConfig {
         let mut config = ClientConfig::new();
-        // Otherwise rdkafka 0.39 takes the level from the `log` crate.
+        // Otherwise rdkafka 0.40 takes the level from the `log` crate.
         config.set_log_level(RDKafkaLogLevel::Warning);
         // A frozen broker keeps its connections open, so only a refresh reveals that its partitions have moved.
         config.set("topic.metadata.refresh.interval.ms", "10000");
@@ -257,7 +256,7 @@ pub(super) fn consumer(config: &ClientConfig, token: Option<Token>) -> Result<Cl
         .create_with_context(Context::new(token))
         .map_err(|error| SourceError::new(config_error(&error)))?;
     if has_token {
-        // rdkafka 0.39 does not connect until a poll has served its first event, which asks for the token.
+        // rdkafka 0.40 does not connect until a poll has served its first event, which asks for the token.
         client.poll(Duration::ZERO);
     }
     Ok(client)
@@ -296,7 +295,7 @@ pub(super) fn connect_error(
              brokers require TLS or SASL, set `Endpoint::tls` or `security.protocol`",
         ),
     };
-    let reason = lock(&client.context().connection_error).clone();
+    let reason = client.context().connection_error.lock().clone();
     SourceError::new(format!(
         "Kafka at `{}` {what} ({}): {remedy}",
         brokers(config),

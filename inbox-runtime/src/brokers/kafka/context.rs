@@ -1,9 +1,10 @@
 //! Polls a client, and has librdkafka's callbacks for logs, errors, tokens and rebalances.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rdkafka::TopicPartitionList;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
@@ -13,7 +14,6 @@ use rdkafka::message::BorrowedMessage;
 use rdkafka::types::RDKafkaRespErr;
 
 use super::token::Token;
-use crate::brokers::common::lock;
 use crate::log_limit::log_limited;
 
 /// The limit for one call of [`events`], so that a flood of them cannot keep a thread from its other work.
@@ -65,7 +65,7 @@ impl Context {
     }
 
     pub(super) fn take_rebalances(&self) -> Vec<Rebalance> {
-        std::mem::take(&mut lock(&self.rebalances))
+        std::mem::take(&mut self.rebalances.lock())
     }
 
     /// Completes pending rebalances, and later ones as they arrive. Otherwise closing the client would hang.
@@ -118,7 +118,7 @@ impl ClientContext for Context {
             self.is_stale.store(true, Ordering::Relaxed);
         }
         // An unreachable broker must not hide a wrong certificate or password.
-        let mut known = lock(&self.connection_error);
+        let mut known = self.connection_error.lock();
         if is_refused || (code == Some(Code::BrokerTransportFailure) && known.is_none()) {
             *known = Some(reason.to_owned());
         }
@@ -139,7 +139,7 @@ impl ConsumerContext for Context {
             _ if client.assignment_lost() => Rebalance::Lost,
             _ => Rebalance::Revoked,
         };
-        lock(&self.rebalances).push(rebalance(list.clone()));
+        self.rebalances.lock().push(rebalance(list.clone()));
         if self.is_closing.load(Ordering::Relaxed) {
             self.close(client);
         }

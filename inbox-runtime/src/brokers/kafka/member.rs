@@ -2,10 +2,11 @@
 
 use std::cell::Cell;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::adapter::SourceError;
+use parking_lot::Mutex;
 use rdkafka::TopicPartitionList;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::Consumer as _;
@@ -16,7 +17,7 @@ use super::context::Client;
 use super::message::{OrderedBy, timestamp};
 use super::state::Shared;
 use super::token::Token;
-use crate::brokers::common::{Skipped, lock};
+use crate::brokers::common::Skipped;
 use crate::log_limit::log_limited;
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,7 +73,7 @@ pub(super) struct Fencing(Arc<Mutex<Option<(Instant, String)>>>);
 
 impl Fencing {
     pub(super) fn check(&self) -> Result<(), SourceError> {
-        match &*lock(&self.0) {
+        match &*self.0.lock() {
             Some((until, why)) if Instant::now() < *until => Err(SourceError::new(why)),
             _ => Ok(()),
         }
@@ -205,7 +206,7 @@ impl Member {
             config.get("group.id").unwrap_or_default(),
             config.get("group.instance.id").unwrap_or_default(),
         );
-        *lock(&fencing.0) = Some((Instant::now() + *session_timeout, why.clone()));
+        *fencing.0.lock() = Some((Instant::now() + *session_timeout, why.clone()));
         self.shared.lose(why);
     }
 

@@ -68,7 +68,7 @@ fn broker_id(record: &impl Message) -> String {
     id
 }
 
-/// Replaces a header whose name is not UTF-8 with a placeholder. Brokers accept such names, but rdkafka 0.39 panics
+/// Replaces a header whose name is not UTF-8 with a placeholder. Brokers accept such names, but rdkafka 0.40 panics
 /// on any safe access to the header.
 fn readable(headers: &impl Headers) -> impl Iterator<Item = Header<'_, &[u8]>> {
     (0..headers.count()).filter_map(|index| {
@@ -84,13 +84,7 @@ fn readable(headers: &impl Headers) -> impl Iterator<Item = Header<'_, &[u8]>> {
 fn key(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => text.to_owned(),
-        _ => {
-            let start = char::REPLACEMENT_CHARACTER.to_string();
-            bytes.iter().fold(start, |mut hex, byte| {
-                let _ = write!(hex, "{byte:02x}");
-                hex
-            })
-        }
+        _ => format!("{}{}", char::REPLACEMENT_CHARACTER, hex::encode(bytes)),
     }
 }
 

@@ -60,7 +60,7 @@ impl Poller {
 
     pub(super) fn run(mut self) {
         let shared = Arc::clone(&self.member.shared);
-        // `close` must run even if `serve` panics, because dropping a client during a rebalance hangs (rdkafka 0.39).
+        // `close` must run even if `serve` panics, because dropping a client during a rebalance hangs (rdkafka 0.40).
         shared.lose_on_panic(|| self.serve());
         shared.lose_on_panic(|| self.close());
     }

@@ -1,13 +1,14 @@
 //! Publishing to Kafka, with an idempotent producer and delivery reports.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use inbox_core::adapter::{PublishError, Publisher};
 use inbox_core::{BoxError, Envelope};
+use parking_lot::Mutex;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext as _};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::message::OwnedHeaders;
@@ -18,7 +19,7 @@ use super::context::Context;
 use super::message;
 use super::settings::Settings;
 use crate::brokers::common::{
-    CONFIRM_TIMEOUT, Unpublished, check_size, confirm_timeout_problem, connected_within, lock,
+    CONFIRM_TIMEOUT, Unpublished, check_size, confirm_timeout_problem, connected_within,
 };
 
 /// Without a minimum, an outage would create a new client for each waiting message.
@@ -242,7 +243,7 @@ impl KafkaPublisher {
             ) => Unpublished::Rejected(code.to_string()),
             _ => {
                 producer.is_stale.store(true, Ordering::Relaxed);
-                match &*lock(&producer.connection_error) {
+                match &*producer.connection_error.lock() {
                     Some(reason) => format!("{error}, after a connection failed: {reason}").into(),
                     None => error.into(),
                 }

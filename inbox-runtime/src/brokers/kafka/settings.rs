@@ -1,6 +1,6 @@
 //! The user's librdkafka settings, under one name each.
 //!
-//! rdkafka 0.39 applies settings in no particular order, so an alias could otherwise undo a default or get past a check.
+//! rdkafka 0.40 applies settings in no particular order, so an alias could otherwise undo a default or get past a check.
 
 use std::fmt;
 

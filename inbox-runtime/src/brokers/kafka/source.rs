@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
@@ -11,6 +11,7 @@ use inbox_core::adapter::{
     Source, SourceError,
 };
 use inbox_core::{BoxError, Envelope, Place};
+use parking_lot::Mutex;
 use rdkafka::config::ClientConfig;
 
 use super::broker::{Kafka, config_error, is_on};
@@ -21,8 +22,9 @@ use super::settings::Settings;
 use super::topic::Topics;
 use super::{assignment, topic};
 use crate::brokers::common::{
-    IdleConnection, Skipped, identifies_by_key, lock, read_properties, sole_reader,
+    IdleConnection, Skipped, identifies_by_key, read_properties, sole_reader,
 };
+use crate::brokers::queue_name;
 use crate::one_or_many::OneOrMany;
 
 const MAX_TOPIC_BYTES: usize = 249;
@@ -462,7 +464,8 @@ impl Source for KafkaSource {
         let cluster = self.cluster.locator.broker_name(self.system());
         let (_, group) = self.setting("group.id")?;
         let topics = Vec::from_iter(self.topics.iter().map(String::as_str)).join("`, `");
-        Some(format!("`{topics}` in the group `{group}` on {cluster}"))
+        let queue = format!("`{topics}` in the group `{group}`");
+        Some(queue_name::join(&queue, &cluster))
     }
 
     fn reservations(&self) -> Vec<Reservation> {
@@ -533,7 +536,7 @@ impl Source for KafkaSource {
             (config, None) => {
                 topic::describe(config, self.topics.iter().cloned().collect()).await?
             }
-            // In rdkafka 0.39, that client never polls the queue on which librdkafka asks for a token.
+            // In rdkafka 0.40, that client never polls the queue on which librdkafka asks for a token.
             (_, Some(_)) => Topics::unreadable("rdkafka's admin client cannot use a token"),
         };
         if limits.redelivery_window.is_none() {
@@ -564,7 +567,7 @@ impl Source for KafkaSource {
 
     async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
         let history = self.observe(move |group| group.old_history(cutoff)).await?;
-        *lock(&self.checked_start) = history.is_none().then(|| CheckedStart {
+        *self.checked_start.lock() = history.is_none().then(|| CheckedStart {
             cutoff,
             at: Instant::now(),
         });
@@ -585,7 +588,7 @@ impl Source for KafkaSource {
             config,
             token,
             skipped: self.skipped.clone(),
-            checked_start: *lock(&self.checked_start),
+            checked_start: *self.checked_start.lock(),
             topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,

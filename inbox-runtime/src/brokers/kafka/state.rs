@@ -3,15 +3,15 @@
 use std::collections::{HashMap, VecDeque};
 use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Mutex, MutexGuard};
 use std::thread::Thread;
 
 use inbox_core::Envelope;
 use inbox_core::adapter::{Delivery, Disposition, SettleToken};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::window::{Taken, Window};
-use crate::brokers::common::{MAX_UNSETTLED_BYTES, NACK, lock, next_token, size_in_memory};
+use crate::brokers::common::{MAX_UNSETTLED_BYTES, NACK, next_token, size_in_memory};
 
 pub(super) type WindowId = u64;
 
@@ -53,7 +53,7 @@ impl Shared {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Changes a window, if it is still open.
@@ -245,7 +245,7 @@ mod tests {
     fn a_panic_of_a_thread_loses_the_assignment() {
         let shared = Shared::new(std::thread::current());
         shared.lose_on_panic(|| {
-            let _poisoned = shared.lock();
+            let _locked = shared.lock();
             panic!("a bug");
         });
         let state = shared.lock();

@@ -5,10 +5,10 @@
 
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 /// A client that takes longer to close is waiting for a broker, which must not hold up the exit.
@@ -53,7 +53,7 @@ struct Ending {
 
 impl Drop for Ending {
     fn drop(&mut self) {
-        let ended = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let ended = self.ended.get_mut();
         if ended.recv_timeout(CLOSE_TIMEOUT) == Err(RecvTimeoutError::Disconnected) {
             // Only a join also waits for the destructors of the thread's local state.
             drop(self.thread.take().map(JoinHandle::join));

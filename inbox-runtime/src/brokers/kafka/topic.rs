@@ -33,7 +33,7 @@ pub(super) async fn describe(
     config.remove("group.id");
     let runtime = tokio::runtime::Handle::current();
     let describing = move || {
-        // rdkafka 0.39 drops each topic's error, so a missing topic would look like one whose settings are denied.
+        // rdkafka 0.40 drops each topic's error, so a missing topic would look like one whose settings are denied.
         let probe = consumer(&config, None)?;
         for name in &names {
             check_topic(&config, &probe, name, RESPONSE_TIMEOUT)?;

@@ -2,17 +2,18 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use async_trait::async_trait;
 use inbox_core::Envelope;
 use inbox_core::adapter::{PublishError, Publisher};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::log::Settled;
 use super::queue::{LostAck, LostAckRule, Message, Queue, QueueState};
-use crate::brokers::common::{Unpublished, lock};
+use crate::brokers::common::Unpublished;
 
 /// An in-process broker with named queues, for tests and examples.
 ///
@@ -325,7 +326,7 @@ impl MemoryBroker {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.shared.state)
+        self.shared.state.lock()
     }
 
     pub(super) fn changes(&self) -> watch::Receiver<()> {

@@ -1,8 +1,8 @@
 //! The JetStream source: its options, their checks, and finding or creating its consumer.
 
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -11,6 +11,7 @@ use inbox_core::adapter::{
     SourceError,
 };
 use inbox_core::{Envelope, Place};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use super::broker::{Nats, is_name};
@@ -20,7 +21,8 @@ use super::declaration::ConsumerDeclaration;
 use super::gap::Positions;
 use super::unreadable::Recovery;
 use super::{assignment, history, message};
-use crate::brokers::common::{IdleConnection, deleted_unread, lock, sole_reader};
+use crate::brokers::common::{IdleConnection, deleted_unread, sole_reader};
+use crate::brokers::queue_name;
 
 /// The limit on the delay of a nack. The inbox's own retries do not wait at the server.
 const MAX_DELAY: Duration = Duration::from_secs(60);
@@ -302,7 +304,7 @@ impl JetStreamSource {
             response => response.map_err(failed)?,
         };
         Ok(Positions::of(&stream, &consumer).and_then(|now| {
-            let earlier = lock(&self.positions).replace(now.clone());
+            let earlier = self.positions.lock().replace(now.clone());
             let count = now.missed(earlier.as_ref())?;
             Some(deleted_unread(format!("the {id}"), count, now.removed))
         }))
@@ -371,7 +373,9 @@ impl Source for JetStreamSource {
 
     fn queue_name(&self) -> Option<String> {
         let broker = self.broker.locator.broker_name(self.system());
-        Some(format!("the {} on {broker}", self.consumer))
+        let ConsumerId { stream, name, .. } = &self.consumer;
+        let queue = format!("the consumer `{name}` of the stream `{stream}`");
+        Some(queue_name::join(&queue, &broker))
     }
 
     fn reservations(&self) -> Vec<Reservation> {
@@ -484,7 +488,7 @@ impl Source for JetStreamSource {
             return Err(SourceError::new(problems.join("; ")));
         }
         // A consumer that was just created has no earlier positions, with which the next check could compare.
-        if lock(&self.positions).is_none() && info.is_stream_known() {
+        if self.positions.lock().is_none() && info.is_stream_known() {
             let _ = self.find_gap(&connection).await;
         }
         self.was_opened.store(true, Ordering::Relaxed);

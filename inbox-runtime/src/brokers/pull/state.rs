@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::adapter::{Delivery, SettleToken};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::acks::UnconfirmedAcks;
-use crate::brokers::common::{MAX_UNSETTLED_BYTES, lock, size_in_memory};
+use crate::brokers::common::{MAX_UNSETTLED_BYTES, size_in_memory};
 
 /// The state of one assignment. `H` is the broker's handle of a delivery.
 pub(crate) struct PullState<H> {
@@ -64,7 +65,7 @@ impl<H: Clone> PullState<H> {
     /// Returns the handles of the unsettled messages that match `filter`, oldest first.
     #[cfg(any(feature = "redis", feature = "sqs"))]
     pub(crate) fn unsettled(&self, filter: impl Fn(&H) -> bool) -> Vec<H> {
-        let slots = lock(&self.slots);
+        let slots = self.slots.lock();
         let handles = slots.unsettled.values().map(|(handle, ..)| handle);
         handles.filter(|handle| filter(handle)).cloned().collect()
     }
@@ -76,19 +77,19 @@ impl<H: Clone> PullState<H> {
 
     /// Returns the number of free slots in the prefetch.
     pub(super) fn room(&self) -> usize {
-        let slots = lock(&self.slots);
+        let slots = self.slots.lock();
         let used = slots.unsettled.len() + slots.settling;
         self.prefetch.saturating_sub(used)
     }
 
     /// Returns `true` if the unsettled messages are too large to request more.
     pub(super) fn is_full(&self) -> bool {
-        lock(&self.slots).unsettled_bytes >= MAX_UNSETTLED_BYTES
+        self.slots.lock().unsettled_bytes >= MAX_UNSETTLED_BYTES
     }
 
     pub(super) fn insert(&self, delivery: &Delivery, handle: H, now: Instant) {
         let (token, bytes) = (delivery.token.number(), size_in_memory(&delivery.envelope));
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         slots.unsettled.insert(token, (handle, now, bytes));
         slots.unsettled_bytes += bytes;
     }
@@ -97,7 +98,7 @@ impl<H: Clone> PullState<H> {
     pub(super) fn take_due(&self, age: Duration) -> Vec<H> {
         let now = Instant::now();
         let mut due = Vec::new();
-        for (handle, started, _) in lock(&self.slots).unsettled.values_mut() {
+        for (handle, started, _) in self.slots.lock().unsettled.values_mut() {
             if now.saturating_duration_since(*started) >= age {
                 *started = now;
                 due.push(handle.clone());
@@ -120,7 +121,7 @@ impl<'a, H> Settling<'a, H> {
 
     /// Stops extending a message and returns its handle, or `None` if the token is unknown or already settled.
     pub(super) fn take(&mut self, token: &SettleToken) -> Option<H> {
-        let mut slots = lock(&self.state.slots);
+        let mut slots = self.state.slots.lock();
         let (handle, _, bytes) = slots.unsettled.remove(&token.number())?;
         slots.unsettled_bytes -= bytes;
         slots.settling += 1;
@@ -131,7 +132,7 @@ impl<'a, H> Settling<'a, H> {
 
 impl<H> Drop for Settling<'_, H> {
     fn drop(&mut self) {
-        lock(&self.state.slots).settling -= self.slots;
+        self.state.slots.lock().settling -= self.slots;
         self.state.room_freed.notify_one();
     }
 }

@@ -1,16 +1,17 @@
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use inbox_core::Envelope;
 use inbox_core::adapter::{Assignment, Delivery, Disposition, SettleToken};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{Fetched, PullBroker, PullOptions, PullState, SettleResults, open};
-use crate::brokers::common::{MAX_UNSETTLED_BYTES, NACK, lock, next_token};
+use crate::brokers::common::{MAX_UNSETTLED_BYTES, NACK, next_token};
 
 /// How long the fake broker takes for a request.
 const ROUND_TRIP: Duration = Duration::from_secs(1);
@@ -26,14 +27,14 @@ struct Fake {
 impl Fake {
     async fn request(&self, entry: String, time: Duration, count: usize) -> SettleResults {
         sleep(time).await;
-        lock(&self.log).push(entry);
+        self.log.lock().push(entry);
         (0..count).map(|_| Ok(())).collect()
     }
 
     /// Returns the requests that completed until `time` from now.
     async fn requests(&self, time: Duration) -> Vec<String> {
         sleep(time).await;
-        std::mem::take(&mut lock(&self.log))
+        std::mem::take(&mut self.log.lock())
     }
 }
 
@@ -42,7 +43,7 @@ impl PullBroker for Fake {
     type Handle = u32;
 
     async fn fetch(&self, limit: usize) -> Result<Fetched<u32>, String> {
-        lock(&self.log).push(format!("fetch {limit}"));
+        self.log.lock().push(format!("fetch {limit}"));
         let message = |_| {
             let handle = self.delivered.fetch_add(1, Ordering::Relaxed);
             (
@@ -156,7 +157,9 @@ async fn large_messages_stop_the_fetching_before_the_prefetch_is_full() {
 async fn acks_wait_for_confirmations_only_at_their_limit_and_after_a_stop() {
     let (broker, mut assignment) = start(2, PullOptions::default());
     let confirmed = || {
-        lock(&broker.log)
+        broker
+            .log
+            .lock()
             .iter()
             .filter(|it| it.starts_with("ack"))
             .count()

@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
@@ -14,12 +14,13 @@ use inbox_core::adapter::{
 };
 use lapin::options::{BasicAckOptions, BasicCancelOptions, BasicNackOptions};
 use lapin::{Channel, Connection, Consumer};
+use parking_lot::Mutex;
 
 use super::amqp::reason;
 use super::message;
 use super::renewal::{self, Renewal};
 use super::unsettled::{Frame, Planned, Unsettled};
-use crate::brokers::common::{lock, next_token};
+use crate::brokers::common::next_token;
 
 /// Always requeue. Otherwise RabbitMQ drops the message if the queue has no dead letter exchange, and AMQP offers no
 /// reliable way to check for one.
@@ -120,7 +121,7 @@ impl Shared {
         dispositions: &[(SettleToken, Disposition)],
         cx: &mut Context<'_>,
     ) -> Vec<(Vec<usize>, Queued<'a>)> {
-        let mut unsettled = lock(&self.unsettled);
+        let mut unsettled = self.unsettled.lock();
         let planned = unsettled.settle(dispositions);
         let mut queued = Vec::with_capacity(planned.len());
         for Planned {
@@ -159,7 +160,7 @@ impl Shared {
 
     /// Hands the queue over. As after a kill, the server requeues the buffered deliveries before a standby gets any.
     async fn close_if_drained(&self) {
-        if self.is_draining.load(Ordering::SeqCst) && lock(&self.unsettled).is_empty() {
+        if self.is_draining.load(Ordering::SeqCst) && self.unsettled.lock().is_empty() {
             self.close("the consumer has stopped").await;
         }
     }
@@ -272,7 +273,10 @@ impl RabbitMqDeliveries {
 
     fn take(&self, delivery: lapin::message::Delivery) -> Delivery {
         let token = next_token();
-        lock(&self.shared.unsettled).insert(token.number(), delivery.delivery_tag);
+        self.shared
+            .unsettled
+            .lock()
+            .insert(token.number(), delivery.delivery_tag);
         let earlier = message::earlier_deliveries(&delivery.properties, self.counts_deliveries);
         let redelivered = delivery.redelivered || message::was_dead_lettered(&delivery.properties);
         Delivery::new(message::envelope(delivery), token)

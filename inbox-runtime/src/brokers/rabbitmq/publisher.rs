@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,12 +13,13 @@ use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel, Confirmation, Connection};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::amqp::{is_soft, reason, short};
 use super::broker::RabbitMq;
 use super::message;
-use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, confirm_timeout_problem, lock};
+use crate::brokers::common::{CONFIRM_TIMEOUT, Unpublished, confirm_timeout_problem};
 
 /// The maximum number of unconfirmed messages per destination, and per publisher. The difference keeps a queue that
 /// sends no confirms from taking every channel.
@@ -213,7 +214,7 @@ impl ChannelPool {
 
     /// Returns the permits of one destination, and forgets those that are not in use.
     fn permits_of(&self, destination: &str) -> Arc<Semaphore> {
-        let mut destinations = lock(&self.destinations);
+        let mut destinations = self.destinations.lock();
         destinations.retain(|_, permits| Arc::strong_count(permits) > 1);
         let permits = destinations.entry(destination.to_owned());
         Arc::clone(permits.or_insert_with(|| Arc::new(Semaphore::new(CHANNELS))))
@@ -246,7 +247,7 @@ impl ChannelPool {
         // A channel is reused only after an ack, and otherwise closes. One that first used a quorum queue while its
         // leader was frozen keeps nacking for as long as that node is gone (RabbitMQ 3.10).
         if confirmation.is_ack() {
-            lock(&self.idle).push(channel);
+            self.idle.lock().push(channel);
         }
         match confirmation {
             Confirmation::Ack(None) => Ok(()),
@@ -272,7 +273,7 @@ impl ChannelPool {
 
     async fn channel(&self) -> Result<Channel, lapin::Error> {
         loop {
-            let Some(channel) = lock(&self.idle).pop() else {
+            let Some(channel) = self.idle.lock().pop() else {
                 break;
             };
             if channel.status().connected() {

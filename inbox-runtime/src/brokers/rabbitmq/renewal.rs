@@ -5,7 +5,6 @@
 //! confirmed, so the worst case is a duplicate.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use inbox_core::adapter::PublishError;
@@ -13,11 +12,11 @@ use lapin::message::Delivery;
 use lapin::options::BasicAckOptions;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel};
+use parking_lot::Mutex;
 
 use super::broker::RabbitMq;
 use super::message;
 use super::publisher::RabbitMqPublisher;
-use crate::brokers::common::lock;
 use crate::log_limit::log_limited;
 
 /// Marks a copy, and holds the routing key of its original.
@@ -50,7 +49,10 @@ impl Renewal {
         delivery.redelivered
             && message::earlier_deliveries(&delivery.properties, false)
                 .is_some_and(|count| i64::from(count) >= (self.limit / 2).max(1))
-            && lock(&self.failed_at).is_none_or(|at| at.elapsed() >= RETRY_DELAY)
+            && self
+                .failed_at
+                .lock()
+                .is_none_or(|at| at.elapsed() >= RETRY_DELAY)
     }
 
     /// Returns the delivery if it could not be replaced.
@@ -61,7 +63,7 @@ impl Renewal {
         if let Err(error) = publishing.await {
             // A message that cannot be copied, such as one with U+0000 in a property, must not delay other renewals.
             if !matches!(error, PublishError::Invalid { .. }) {
-                *lock(&self.failed_at) = Some(Instant::now());
+                *self.failed_at.lock() = Some(Instant::now());
             }
             log_limited!(
                 error,

@@ -21,6 +21,7 @@ use super::renewal::Renewal;
 use crate::brokers::common::{
     IdleConnection, SAFE_DELIVERY_LIMIT, identifies_by_key, low_limit_warning, sole_reader,
 };
+use crate::brokers::queue_name;
 
 /// RabbitMQ's default `consumer_timeout`.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -469,7 +470,8 @@ impl Source for RabbitMqSource {
 
     fn queue_name(&self) -> Option<String> {
         let broker = self.broker.locator.broker_name(self.system());
-        Some(format!("the queue `{}` on {broker}", self.queue))
+        let queue = format!("the queue `{}`", self.queue);
+        Some(queue_name::join(&queue, &broker))
     }
 
     fn reservations(&self) -> Vec<Reservation> {

@@ -219,7 +219,7 @@ impl Frames {
             let start = self.ready + FRAME_HEAD;
             let end = start + payload;
             // A malformed frame is left to the client.
-            let mut rest = Cursor(&mut self.bytes[start..end]);
+            let mut rest = Fields(&mut self.bytes[start..end]);
             let _ = match kind {
                 METHOD_FRAME => {
                     self.version.read(rest.0);
@@ -258,7 +258,7 @@ const PROPERTIES: [Property; 14] = [
     Property::Text,
 ];
 
-fn sanitize_delivery(rest: &mut Cursor<'_>) -> Option<()> {
+fn sanitize_delivery(rest: &mut Fields<'_>) -> Option<()> {
     if *rest.bytes(DELIVER.len())? == DELIVER {
         let _consumer_tag = rest.short()?;
         let _delivery_tag_and_redelivered = rest.bytes(9)?;
@@ -269,7 +269,7 @@ fn sanitize_delivery(rest: &mut Cursor<'_>) -> Option<()> {
     Some(())
 }
 
-fn sanitize_properties(rest: &mut Cursor<'_>) -> Option<()> {
+fn sanitize_properties(rest: &mut Fields<'_>) -> Option<()> {
     let _class_weight_and_size = rest.bytes(12)?;
     let flags = u16::from_be_bytes(<[u8; 2]>::try_from(&*rest.bytes(2)?).ok()?);
     for (index, property) in PROPERTIES.into_iter().enumerate() {
@@ -290,7 +290,7 @@ fn sanitize_properties(rest: &mut Cursor<'_>) -> Option<()> {
             }
             Property::Table => {
                 let table = rest.long()?;
-                sanitize_values(&mut Cursor(table), true)?;
+                sanitize_values(&mut Fields(table), true)?;
             }
         }
     }
@@ -306,8 +306,8 @@ fn sanitize_text(text: &mut [u8]) {
 }
 
 /// Walks a table or array and its nested values, without recursion.
-fn sanitize_values<'a>(outer: &mut Cursor<'a>, named: bool) -> Option<()> {
-    let mut open: Vec<(Cursor<'a>, bool)> = vec![(Cursor(std::mem::take(&mut outer.0)), named)];
+fn sanitize_values<'a>(outer: &mut Fields<'a>, named: bool) -> Option<()> {
+    let mut open: Vec<(Fields<'a>, bool)> = vec![(Fields(std::mem::take(&mut outer.0)), named)];
     while let Some((rest, named)) = open.last_mut() {
         if rest.0.is_empty() {
             open.pop();
@@ -329,7 +329,7 @@ fn sanitize_values<'a>(outer: &mut Cursor<'a>, named: bool) -> Option<()> {
                 let table = kind[0] == b'F';
                 let inner = rest.long()?;
                 if open.len() < MAX_DEPTH {
-                    open.push((Cursor(inner), table));
+                    open.push((Fields(inner), table));
                 } else {
                     // A byte array has the same form.
                     kind[0] = b'x';
@@ -341,9 +341,9 @@ fn sanitize_values<'a>(outer: &mut Cursor<'a>, named: bool) -> Option<()> {
     Some(())
 }
 
-struct Cursor<'a>(&'a mut [u8]);
+struct Fields<'a>(&'a mut [u8]);
 
-impl<'a> Cursor<'a> {
+impl<'a> Fields<'a> {
     fn bytes(&mut self, length: usize) -> Option<&'a mut [u8]> {
         let (taken, rest) = std::mem::take(&mut self.0).split_at_mut_checked(length)?;
         self.0 = rest;

@@ -2,18 +2,19 @@
 
 use std::collections::HashSet;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use inbox_core::adapter::{Assignment, Delivery, SettleError};
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
 use tokio::time::timeout;
 
 use super::group::{Group, START};
 use super::message::Entry;
-use crate::brokers::common::{lock, next_token};
+use crate::brokers::common::next_token;
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 use crate::log_limit::log_limited;
 
@@ -71,7 +72,7 @@ enum Phase {
 
 impl Consumer {
     async fn read(&self, limit: usize) -> RedisResult<Vec<Entry>> {
-        let Some((mut conn, phase)) = lock(&self.reader).take() else {
+        let Some((mut conn, phase)) = self.reader.lock().take() else {
             return Ok(Vec::new());
         };
         let group = &self.group;
@@ -109,7 +110,7 @@ impl Consumer {
                 (entries, if is_over { expired() } else { next })
             }
         };
-        *lock(&self.reader) = Some((conn, next));
+        *self.reader.lock() = Some((conn, next));
         Ok(entries)
     }
 

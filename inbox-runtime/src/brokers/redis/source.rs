@@ -18,6 +18,7 @@ use super::group::Group;
 use super::server::ServerInfo;
 use super::{assignment, cluster, message};
 use crate::brokers::common::{IdleConnection, Skipped, sole_reader};
+use crate::brokers::queue_name;
 
 const LEASE: Duration = Duration::from_secs(30);
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60 * 60);
@@ -254,8 +255,9 @@ impl Source for RedisSource {
     }
 
     fn queue_name(&self) -> Option<String> {
-        let broker = self.broker.name();
-        Some(format!("{} on {broker}", self.group))
+        let Group { stream, name, .. } = &self.group;
+        let queue = format!("the group `{name}` of the Redis stream `{stream}`");
+        Some(queue_name::join(&queue, &self.broker.name()))
     }
 
     fn reservations(&self) -> Vec<Reservation> {

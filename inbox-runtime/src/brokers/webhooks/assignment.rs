@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,9 +13,10 @@ use inbox_core::Envelope;
 use inbox_core::adapter::{
     Assignment, Deliveries, Delivery, Disposition, Settle, SettleError, SettleToken, SourceError,
 };
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::brokers::common::{lock, next_token};
+use crate::brokers::common::next_token;
 
 pub(super) type OnRejected = Box<dyn Fn(u16) + Send>;
 
@@ -67,7 +68,7 @@ impl Requests {
     ) -> Option<Outcome> {
         let (peer, mut outcome) = oneshot::channel();
         let (number, is_open) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let (number, waiting) = (next_token().number(), Waiting { peer, _room: room });
             state.queued.insert(number, (envelope, waiting));
             (number, state.open_assignments > 0)
@@ -77,7 +78,7 @@ impl Requests {
             if let Ok(outcome) = tokio::time::timeout(OPEN_TIMEOUT, &mut outcome).await {
                 return outcome.ok();
             }
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if state.open_assignments == 0 {
                 state.queued.remove(&number);
             }
@@ -86,7 +87,7 @@ impl Requests {
     }
 
     pub(super) fn open(self: &Arc<Self>, prefetch: NonZeroUsize) -> Assignment {
-        lock(&self.state).open_assignments += 1;
+        self.state.lock().open_assignments += 1;
         let session = Arc::new(Session {
             requests: Arc::clone(self),
             slots: Arc::new(Semaphore::new(prefetch.get().min(Semaphore::MAX_PERMITS))),
@@ -104,7 +105,7 @@ impl WebhookDeliveries {
             return;
         }
         slots.close();
-        let mut state = lock(&requests.state);
+        let mut state = requests.state.lock();
         state.open_assignments -= 1;
         if state.open_assignments == 0 {
             state.queued.clear();
@@ -122,7 +123,7 @@ impl Deliveries for WebhookDeliveries {
         loop {
             let arrived = requests.arrived.notified();
             {
-                let mut state = lock(&requests.state);
+                let mut state = requests.state.lock();
                 if let Some((number, (envelope, waiting))) = state.queued.pop_first() {
                     state.delivered.insert(
                         number,
@@ -163,7 +164,7 @@ impl Session {
     }
 
     fn settle_one(&self, number: u64, disposition: Disposition) -> Result<(), SettleError> {
-        let mut state = lock(&self.requests.state);
+        let mut state = self.requests.state.lock();
         let is_foreign = state
             .delivered
             .get(&number)
@@ -194,7 +195,7 @@ impl Settle for Session {
     }
 
     fn reject(&self, token: &SettleToken, reason: String) {
-        let mut state = lock(&self.requests.state);
+        let mut state = self.requests.state.lock();
         if let Some(request) = state.delivered.get_mut(&token.number()) {
             request.rejection = Some(reason);
         }
@@ -203,7 +204,7 @@ impl Settle for Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let mut state = lock(&self.requests.state);
+        let mut state = self.requests.state.lock();
         state.delivered.retain(|_, request| !self.owns(request));
     }
 }

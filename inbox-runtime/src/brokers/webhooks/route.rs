@@ -16,7 +16,6 @@ use super::assignment::Requests;
 use super::message;
 use super::response::{self, Rejection};
 use super::settings::Settings;
-use crate::brokers::common::lock;
 use crate::log_limit::log_limited;
 use crate::log_mask::masked;
 
@@ -132,7 +131,7 @@ impl Route {
             why,
             "rejected a request"
         );
-        if let Some(on_rejected) = &*lock(&self.requests.on_rejected) {
+        if let Some(on_rejected) = &*self.requests.on_rejected.lock() {
             on_rejected(status);
         }
         rejection.into_response()

@@ -19,7 +19,6 @@ use super::message::as_if_requested;
 use super::route;
 use super::scheme::{Scheme, Unverified};
 use super::settings::Settings;
-use crate::brokers::common::lock;
 use crate::brokers::common::sole_reader;
 
 /// An HTTP endpoint that delivers its requests to an inbox.
@@ -222,7 +221,7 @@ impl Webhook {
     }
 
     pub(crate) fn on_rejected(&self, count: impl Fn(u16) + Send + 'static) {
-        *lock(&self.requests.on_rejected) = Some(Box::new(count));
+        *self.requests.on_rejected.lock() = Some(Box::new(count));
     }
 }
 

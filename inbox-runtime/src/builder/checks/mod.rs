@@ -3,6 +3,7 @@
 mod handlers;
 mod limits;
 mod local;
+mod no_identity;
 mod places;
 mod sources;
 mod tenants;

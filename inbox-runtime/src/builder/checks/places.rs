@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::slice::from_ref;
 
-use inbox_core::__internal::{HandlerSpec, broker_side_identifier, broker_side_time};
+use inbox_core::__internal::HandlerSpec;
 use inbox_core::Place;
 use inbox_core::adapter::Purpose;
 use indexmap::IndexMap;
 
+use super::no_identity;
 use crate::builder::values::Config;
 use crate::db::InboxDatabase;
 use crate::settings::SourceConfig;
@@ -184,8 +185,8 @@ fn part_problem(
         ),
         Place::Header(name) => {
             let reason = match purpose {
-                Purpose::CreatedAt => broker_side_time(name),
-                _ => broker_side_identifier(name, is_combined),
+                Purpose::CreatedAt => no_identity::why_no_time(name),
+                _ => no_identity::why(name, is_combined),
             }?;
             Some(format!(
                 "{reason}; replace `{name}` with a header that the producer sets once per message and repeats on \

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::db::driver::dialect::{Dialect, as_micros};
 use crate::db::driver::query::{Query, Row, one_row};
+use crate::db::driver::rows::rows;
 use crate::db::driver::time::microseconds;
 use crate::db::tables::filter::Filter;
 
@@ -38,18 +39,12 @@ pub struct AuditEntry {
     pub started_at: SystemTime,
 }
 
-/// The audit table on one connection.
-pub(crate) struct AuditRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
-    table: &'c str,
+rows! {
+    /// The audit table on one connection.
+    AuditRows, audit
 }
 
-impl<'c, Db: Dialect> AuditRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let table = &Db::table_names(statements).audit;
-        Self { conn, table }
-    }
-
+impl<Db: Dialect> AuditRows<'_, Db> {
     /// Records the start of an action, and deletes expired entries.
     pub(crate) async fn start(&mut self, id: &str, by: &str, action: &str) -> sqlx::Result<()> {
         let audit = self.table;

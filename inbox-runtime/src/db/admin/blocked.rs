@@ -63,10 +63,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// Returns one page of blocked ordering keys, and the first of the next page if there is one.
     pub(crate) async fn blocked(&mut self, filter: &Filter) -> sqlx::Result<Vec<BlockedKey>> {
         let (after, limit) = (filter.after.unwrap_or(0), filter.page_size() + 1);
-        let (tables, period) = (
-            Db::table_names(self.statements),
-            filter.period::<Db>(RECEIVED),
-        );
+        let (tables, period) = (self.tables, filter.period::<Db>(RECEIVED));
         let select = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
             let conditions = format!("{matches}{period}");
             format!(
@@ -114,7 +111,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if ids.is_empty() {
             return Ok(failures);
         }
-        let tables = Db::table_names(self.statements);
+        let tables = self.tables;
         let is_own = "message_id = failing.message_id AND consumer_name = failing.consumer_name";
         let select = format!(
             "SELECT id, CASE WHEN status = {Stopped} \
@@ -129,7 +126,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         for row in all_rows::<Db>(self.conn, select).await? {
             failures.insert(
                 row.integer("id")?,
-                row.optional_text("failure")?.unwrap_or_default(),
+                row.optional_failure("failure")?.unwrap_or_default(),
             );
         }
         failures.retain(|_, failure| !failure.is_empty());

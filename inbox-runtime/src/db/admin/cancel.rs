@@ -65,7 +65,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
     /// Counts the matching waiting messages. Also returns their highest id.
     pub(crate) async fn count_waiting(&mut self, filter: &Filter) -> sqlx::Result<(u64, i64)> {
-        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
+        let select = query::<Db>(self.tables, filter, |matches| {
             format!(
                 "SELECT count(*), max(id) FROM {} WHERE {IS_WAITING}{matches}",
                 self.table
@@ -83,7 +83,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         ids: RangeInclusive<i64>,
     ) -> sqlx::Result<(u64, Option<i64>)> {
         self.lock_order(consumer).await?;
-        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
+        let select = query::<Db>(self.tables, filter, |matches| {
             format!(
                 "SELECT id, ordering_key FROM {} WHERE {IS_WAITING}{matches} AND id BETWEEN {} AND {} \
                  ORDER BY id LIMIT {MAX_ROWS} {}",

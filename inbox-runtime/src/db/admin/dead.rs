@@ -2,6 +2,8 @@
 //!
 //! Like all other code, this module takes locks in the order claim, dead letter, order lock, row.
 
+use std::time::Duration;
+
 use inbox_core::__internal::{StoredId, stored_id};
 
 use super::blocked::BlockedKey;
@@ -9,12 +11,13 @@ use crate::db::database::Storing;
 use crate::db::driver::query::{Query, all_rows, one_by_one};
 use crate::db::tables::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::tables::dead_letters::DeadLetterRows;
-use crate::db::tables::stored::CONTENT;
+use crate::db::tables::stored::Delay;
 use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::dead_letter::{DeadLetterEntry, DeadLetterReason};
 use crate::db::values::letter_status::IS_OPEN_LETTER;
 use crate::db::values::status::MessageStatus;
 use crate::db::values::status::MessageStatus::{Dead, Done, Stopped, Waiting};
+use crate::db::values::user_data::CONTENT;
 
 struct Locked {
     id: i64,
@@ -60,7 +63,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             return Ok(true);
         }
         // Without rows to replace, the messages need not leave the server.
-        let from = &Db::table_names(self.statements).dead_letters;
+        let from = &self.tables.dead_letters;
         let or_nothing = Db::on_conflict(table, KEY_COLUMNS, &[("is_retry", "1")], "FALSE");
         let copy = |(entry, _): &(&DeadLetterEntry, _)| {
             format!(
@@ -88,23 +91,9 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let dequeued = row.and_then(|row| Some((row.id, row.ordering_key?)));
         let letter = DeadLetterRows::<Db>::new(self.conn, self.statements).read(entry.id.0);
         let letter = letter.await?.ok_or(sqlx::Error::RowNotFound)?;
-        let park = key
-            .query::<Db>(Db::sql(self.statements).park.text())
-            .text(&*entry.source)
-            .text(&*letter.document)
-            .bytes(&letter.payload)
-            .integer(0)
-            .text(entry.message_type.as_deref())
-            .time(key.created_at)
-            .text(None)
-            .id(letter.caused_by.as_deref())
-            .integer(0)
-            .integer(false);
-        let is_queued = park
-            .execute(self.conn)
-            .await
-            .map_err(Db::explain_sequence_error)?
-            > 0;
+        let columns = letter.columns();
+        let parking = self.upsert_parked(key, &columns, None, Delay::default(), Duration::ZERO);
+        let is_queued = parking.await?;
         if let Some((id, ordering_key)) = dequeued {
             self.update(&format!("status = {Waiting}"), &format!("id = {id}"))
                 .await?;
@@ -155,7 +144,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<Option<DeadLetterEntry>> {
         let select = key.query::<Db>(format!(
             "SELECT min(id) FROM {} WHERE {BY_KEY} AND {IS_OPEN_LETTER} AND reason NOT IN ('{}', '{}')",
-            Db::table_names(self.statements).dead_letters,
+            self.tables.dead_letters,
             DeadLetterReason::Collision, DeadLetterReason::InvalidCreatedAt
         ));
         match select.one(self.conn).await?.optional_integer(0)? {

@@ -487,7 +487,7 @@ fn record<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<MessageRecord> {
         detail,
         published_id: row.optional_text("published_id")?,
         failure: row
-            .optional_text("failure")?
+            .optional_failure("failure")?
             .filter(|text| !text.is_empty()),
         is_erased: row.flag("is_erased")?,
     })

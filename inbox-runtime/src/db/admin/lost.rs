@@ -41,7 +41,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let reasons = list(reasons, |reason| format!("'{reason}'"));
         let update = Query::<Db>::new(format!(
             "UPDATE {} SET reason = '{Late}' WHERE {is_affected} AND {IS_OPEN_LETTER} AND reason IN ({reasons})",
-            Db::table_names(self.statements).dead_letters,
+            self.tables.dead_letters,
         ));
         update.id(consumer).uncached().execute(self.conn).await?;
 

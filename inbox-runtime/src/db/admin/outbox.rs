@@ -77,7 +77,7 @@ impl OutboxEntry {
                 .unwrap_or(SystemTime::UNIX_EPOCH),
             next_attempt_at: row.optional_time("next_attempt_at_micros")?,
             attempts: row.integer("attempts")?,
-            failure: row.optional_text("failure")?,
+            failure: row.optional_failure("failure")?,
         })
     }
 }
@@ -126,10 +126,10 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
         let Some(row) = select.optional(self.conn).await? else {
             return Ok(None);
         };
-        let Some(document) = row.optional_text("headers")? else {
-            return plain::envelope(&row, row.bytes("payload")?).map(Some);
+        let Some(document) = row.headers("headers")? else {
+            return plain::envelope(&row, row.payload("payload")?).map(Some);
         };
-        let envelope = Envelope::from_document(&document, row.bytes("payload")?);
+        let envelope = Envelope::from_document(&document, row.payload("payload")?);
         let corrupt = |error: InvalidDocument| sqlx::Error::Decode(error.into());
         envelope.map(Some).map_err(corrupt)
     }

@@ -88,7 +88,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
              FROM {} WHERE audit_id = $1 AND rerun_filter IS NOT NULL",
             as_micros::<Db>("started_at"),
             as_micros::<Db>("finished_at"),
-            Db::table_names(self.statements).audit,
+            self.tables.audit,
         );
         let Some(row) = Query::<Db>::new(select).id(id).optional(self.conn).await? else {
             return Ok(None);
@@ -113,7 +113,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         by: &str,
         filter: &Filter,
     ) -> sqlx::Result<Option<RerunRecord>> {
-        let (audit, now) = (&Db::table_names(self.statements).audit, Db::CURRENT_TIME);
+        let (audit, now) = (&self.tables.audit, Db::CURRENT_TIME);
         let or_lock = Db::on_conflict(
             audit,
             "audit_id",
@@ -155,7 +155,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 Db::CURRENT_TIME
             ),
         };
-        let audit = &Db::table_names(self.statements).audit;
+        let audit = &self.tables.audit;
         let update =
             Query::<Db>::new(format!("UPDATE {audit} SET {changes} WHERE audit_id = $1")).id(id);
         // If a trigger discarded the update, the same batch would be queued forever.

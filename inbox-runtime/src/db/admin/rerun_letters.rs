@@ -15,7 +15,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         key: ClaimKey<'_>,
         name: &str,
     ) -> sqlx::Result<()> {
-        let letters = &Db::table_names(self.statements).dead_letters;
+        let letters = &self.tables.dead_letters;
         let of_letter = format!("UPDATE {letters} SET rerun = $1 WHERE id = {letter}");
         let of_row = format!("UPDATE {} SET rerun = $3 WHERE {BY_KEY}", self.table);
         for update in [Query::<Db>::new(of_letter), key.query(of_row)] {
@@ -35,9 +35,9 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         };
         // The forced replay of a collision has put another message into the row, and the claim cannot tell whether that
         // one has run.
-        let tables = Db::table_names(self.statements);
+        let tables = self.tables;
         let claim = claim::select::<Db>(self.conn, tables, key, "payload_hash, message_type");
-        let message = Received::stored(row.bytes(0)?.into(), row.optional_text(1)?.as_deref());
+        let message = Received::stored(row.payload(0)?, row.optional_text(1)?.as_deref());
         if let Some(claim) = claim.await?
             && ExistingClaim::read(&claim)?
                 .difference(message.content())

@@ -18,14 +18,14 @@ use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
 
 /// The message that a claim or a row belongs to, seen from a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Holder {
+pub(crate) enum Whose {
     /// The dead letter's message, or an equal copy.
     Own,
     /// One with another type or payload. Nothing tells whether it is a different message, or a retry that varies.
     Other,
 }
 
-impl Holder {
+impl Whose {
     fn of(difference: Option<Difference>) -> Self {
         difference.map_or(Self::Own, |_| Self::Other)
     }
@@ -34,13 +34,13 @@ impl Holder {
 /// What a dead letter's message and others with its id have left.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Traces {
-    pub(crate) claim: Option<Holder>,
+    pub(crate) claim: Option<Whose>,
     /// Whether the claim shows that the dead letter's rerun has taken effect.
     pub(crate) has_applied_rerun: bool,
     /// The row that waits or runs under the id. A replay that has yet to be identified counts as its own.
-    pub(crate) waiting: Option<Holder>,
+    pub(crate) waiting: Option<Whose>,
     /// The row of a processed stored message, which can outlast its claim.
-    pub(crate) done: Option<Holder>,
+    pub(crate) done: Option<Whose>,
     /// The oldest other dead letter that blocks the id.
     pub(crate) blocked_by: Option<i64>,
     /// Whether a step has this payload's hash, or no result.
@@ -61,7 +61,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             None => Traces::default(),
         };
         if self.has_unidentified_replay(entry).await? {
-            traces.waiting = Some(Holder::Own);
+            traces.waiting = Some(Whose::Own);
         }
         Ok(traces)
     }
@@ -74,7 +74,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<BTreeSet<i64>> {
         const HAS_KEY: &str =
             "message_id = letter.message_id AND consumer_name = letter.consumer_name";
-        let tables = Db::table_names(self.statements);
+        let tables = self.tables;
         let (letters, messages, steps) = (&tables.dead_letters, &tables.messages, &tables.steps);
         // The server could turn NOT EXISTS into a join that reads the whole table.
         let none_of = [
@@ -112,7 +112,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             "({IS_REPLAY_OF_LETTER}) OR (queued.source = letter.source AND queued.headers = letter.headers \
              AND queued.payload = letter.payload)"
         );
-        let letters = &Db::table_names(self.statements).dead_letters;
+        let letters = &self.tables.dead_letters;
         for (entries, is_replay) in [(keeps_id, HAS_KEY), (reads_id, &*has_content)] {
             if entries.is_empty() {
                 continue;
@@ -136,7 +136,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         entry: &DeadLetterEntry,
         has_new_claim: bool,
     ) -> sqlx::Result<Traces> {
-        let (tables, id) = (Db::table_names(self.statements), entry.id.0);
+        let (tables, id) = (self.tables, entry.id.0);
         let letters = DeadLetterRows::<Db>::new(self.conn, self.statements);
         let mut traces = Traces {
             blocked_by: letters.other_blocking(key, id).await?,
@@ -169,15 +169,15 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if let Some(found) = claim {
             let claim = ExistingClaim::read(&found)?;
             has_unique_hash = hash.differs_from(claim.payload_hash.as_deref());
-            traces.claim = Some(Holder::of(claim.difference(message.content())));
+            traces.claim = Some(Whose::of(claim.difference(message.content())));
             traces.has_applied_rerun =
                 entry.rerun.is_some() && found.optional_text("rerun")? == entry.rerun;
         }
         if let Some(row) = row {
-            let holder = Some(Holder::of(message.content().difference_from_row(&row)?));
+            let whose = Some(Whose::of(message.content().difference_from_row(&row)?));
             match MessageStatus::read(&row)? {
-                Some(Done) => traces.done = holder,
-                _ => traces.waiting = holder,
+                Some(Done) => traces.done = whose,
+                _ => traces.waiting = whose,
             }
         }
         for step in steps {

@@ -2,7 +2,6 @@
 
 use std::time::SystemTime;
 
-use bytes::Bytes;
 use inbox_core::Envelope;
 
 use super::scan::RECEIVED;
@@ -184,7 +183,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<WaitingEntry> {
             .optional_time("next_attempt_at_micros")?
             .unwrap_or(SystemTime::UNIX_EPOCH),
         failure: row
-            .optional_text("last_failure")?
+            .optional_failure("last_failure")?
             .filter(|failure| !failure.is_empty()),
     })
 }
@@ -193,7 +192,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Lists the heads that block their keys, then the other messages in the order of the due index, and then those
     /// that are behind another message. Those positions change all the time, so a list with `after` goes by id.
     pub(crate) async fn waiting(&mut self, filter: &Filter) -> sqlx::Result<Vec<WaitingEntry>> {
-        let (tables, size) = (Db::table_names(self.statements), filter.page_size());
+        let (tables, size) = (self.tables, filter.page_size());
         let select = self.select_entries("id, message_id, ordering_key");
         if let Some(after) = filter.after {
             let page = query::<Db>(tables, filter, |matches| {
@@ -271,9 +270,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         else {
             return Ok(None);
         };
-        let payload = Bytes::from(row.bytes("payload")?);
-        let received = Received::from_document(&row.text("headers")?, payload.clone())
-            .unwrap_or_else(|_| Received::new(Envelope::new(payload)));
+        let (received, _) = Received::read(row.headers("headers")?, row.payload("payload")?);
         let (entry, kind) = (entry(&row)?, RowKind::read(&row)?);
         Ok(Some(WaitingDetails {
             steps: self.steps(&entry.consumer, &kind).await?,
@@ -309,15 +306,15 @@ impl<Db: Dialect> StoredRows<'_, Db> {
                  SELECT {KEY_COLUMNS}, attempts, first_failed_at, last_failure FROM {attempts} \
              ) AS failed USING ({KEY_COLUMNS})",
             due = as_micros::<Db>("next_attempt_at"),
-            state = waiting_state::<Db>(Db::table_names(self.statements)),
+            state = waiting_state::<Db>(self.tables),
             messages = self.table,
-            attempts = Db::table_names(self.statements).attempts,
+            attempts = self.tables.attempts,
         )
     }
 
     /// Counts the rows that [`end_delays`](Self::end_delays) would change.
     pub(crate) async fn count_delayed(&mut self, filter: &Filter) -> sqlx::Result<u64> {
-        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
+        let select = query::<Db>(self.tables, filter, |matches| {
             let rows = format!("{} WHERE {}{matches}", self.table, is_delayed::<Db>(filter));
             format!("SELECT {}", count_up_to(u32::MAX.into(), &rows))
         });
@@ -330,7 +327,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         filter: &Filter,
         after: i64,
     ) -> sqlx::Result<(usize, Option<i64>)> {
-        let select = query::<Db>(Db::table_names(self.statements), filter, |matches| {
+        let select = query::<Db>(self.tables, filter, |matches| {
             format!(
                 "SELECT id, consumer_name FROM {} WHERE {}{matches} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
                 self.table,

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use super::query::Driver;
 use super::table_names::TableNames;
-use super::templates::SharedSql;
+use super::templates::{SharedSql, Syntax};
 use super::time::microseconds;
 
 /// The statements that make the server end a wait for a lock after [`MAX_LOCK_WAIT`](super::begin::MAX_LOCK_WAIT).
@@ -41,6 +41,9 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
 
     /// Whether a cached statement keeps its plan, so that one made for a small table becomes slow as the table grows.
     const KEEPS_PLANS: bool = false;
+
+    /// The function that returns its largest argument.
+    const GREATEST: &str = "GREATEST";
 
     /// The clause that locks the rows of a SELECT.
     const FOR_UPDATE: &str = "FOR UPDATE";
@@ -156,6 +159,31 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
         let changes = list(changes, |(column, value)| format!("{column} = {value}"));
         format!("ON CONFLICT ({key}) DO UPDATE SET {changes} WHERE {condition}")
     }
+
+    /// Rewrites the `ON CONFLICT` of a shared statement, if the database has another syntax.
+    #[must_use]
+    fn upsert(statement: String) -> String {
+        statement
+    }
+}
+
+/// Returns the syntax that `sql/README.md` describes.
+pub(in crate::db) fn syntax<Db: Dialect>() -> Syntax {
+    let function = |name: &str, arguments: &str| {
+        Some(match name {
+            "now" => Db::CURRENT_TIME.to_owned(),
+            "now_plus" => Db::now_plus(arguments),
+            "from_epoch" => Db::from_epoch(arguments),
+            "to_epoch" => Db::epoch_microseconds(arguments),
+            "age" => age::<Db>(arguments),
+            "is_reached" => Db::is_reached(arguments, Db::CURRENT_TIME),
+            "greatest" => format!("{}({arguments})", Db::GREATEST),
+            "skip_locked" => Db::SKIP_LOCKED.to_owned(),
+            _ => return None,
+        })
+    };
+    let upsert = Db::upsert;
+    Syntax { function, upsert }
 }
 
 /// Precedes a query with [`Dialect::BY_INDEX`]. Statements that are sent together share a transaction.
@@ -188,18 +216,6 @@ pub(in crate::db) fn list<T>(
         "NULL".to_owned()
     } else {
         items.join(", ")
-    }
-}
-
-/// Displays bytes as hex digits.
-pub(in crate::db) struct Hex<'a>(pub(in crate::db) &'a [u8]);
-
-impl fmt::Display for Hex<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digits = self.0.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-        digits
-            .filter_map(|digit| char::from_digit(digit.into(), 16))
-            .try_for_each(|digit| fmt::Write::write_char(f, digit))
     }
 }
 

@@ -5,6 +5,7 @@ pub(super) mod checkout;
 pub(super) mod dialect;
 pub(super) mod lock;
 pub(super) mod query;
+pub(super) mod rows;
 pub(super) mod table_names;
 pub(super) mod templates;
 pub(super) mod time;

@@ -279,7 +279,7 @@ fn unreadable(column: impl ColumnIndex, value: &dyn fmt::Display) -> sqlx::Error
     }
 }
 
-fn required<T>(column: impl ColumnIndex, value: Option<T>) -> sqlx::Result<T> {
+pub(in crate::db) fn required<T>(column: impl ColumnIndex, value: Option<T>) -> sqlx::Result<T> {
     value.ok_or_else(|| unreadable(column, &"NULL"))
 }
 
@@ -534,7 +534,7 @@ pub(in crate::db) fn read_only() -> sqlx::Error {
 
 /// Returns `true` if one of the inbox's own statements has met a lock, a timeout or a read-only server. That happens
 /// during maintenance, and says nothing about the statement or its message.
-pub(crate) fn is_held_up<Db: inbox_core::handler::Database>(error: &sqlx::Error) -> bool {
+pub(crate) fn is_locked_out<Db: inbox_core::handler::Database>(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(error) => matches!(
             error.kind(),

@@ -17,7 +17,7 @@ use crate::db::driver::dialect::{list, time_literal};
 use crate::db::driver::query::{QueryResults, Row, all_rows, check_depth, out_of_sync, run};
 use crate::db::tables::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
-    NextClaimed, read_history, read_watermark,
+    NextClaimed, Won, read_history, read_watermark,
 };
 
 /// How many seconds reading a claim waits for the transaction that holds it.
@@ -227,7 +227,7 @@ impl<'a> SentClaims<'a> {
                 true => read_history(found.next().ok_or_else(out_of_sync)?, mark)?,
                 false => ClaimOutcome::without_history(mark, has_dead_letter),
             };
-            if let ClaimOutcome::Won { counted, .. } = outcome {
+            if let ClaimOutcome::Won(Won { counted, .. }) = outcome {
                 rerun_counts = Some(counted);
             }
             results.push(if is_won {

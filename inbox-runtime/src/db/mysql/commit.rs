@@ -1,6 +1,7 @@
 //! The fence on MariaDB and MySQL is `XA END`, which fails unless the transaction that made the claims is still active.
 
-use sqlx::{Connection as _, MySql};
+use inbox_core::__internal::driver;
+use sqlx::MySql;
 
 use super::claim::SentClaims;
 use super::early_reads::applies;
@@ -66,7 +67,7 @@ impl Committing for MySql {
 async fn open_transaction(backend: &mut Backend<MySql>) -> Result<Xid, CommitOutcome> {
     let conn = backend.tx.conn();
     // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
-    conn.flush().await.map_err(fence_failed)?;
+    driver::flush::<MySql>(conn).await.map_err(fence_failed)?;
     CommitOutcome::check_savepoints(&backend.tx)?;
     backend.state.transaction.ok_or(CommitOutcome::Gone)
 }

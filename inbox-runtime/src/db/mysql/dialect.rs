@@ -8,12 +8,15 @@ use sha2::{Digest as _, Sha256};
 use sqlx::MySql;
 
 use crate::db::driver::begin::MAX_LOCK_WAIT;
-use crate::db::driver::dialect::{Dialect, Hex, WaitLimit, list};
+use crate::db::driver::dialect::{Dialect, WaitLimit, list};
 use crate::db::driver::table_names::TableNames;
-use crate::db::driver::templates::{RowwiseSql, SharedSql, sql_files, templates};
+use crate::db::driver::templates::{SharedSql, split_name, split_outside_parentheses, templates};
 
 /// The statements on the delivery path.
-pub(super) const SQL_FILES: &str = sql_files!("mysql");
+pub(super) const SQL_FILES: &str = concat!(
+    include_str!("../../../sql/mysql/claim.sql"),
+    include_str!("../../../sql/mysql/stored.sql"),
+);
 
 /// Limits the waits for tables and rows. It keeps the session's own limits in variables, so that one request can also
 /// restore them.
@@ -42,7 +45,6 @@ pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: MySqlSql,
     pub(super) shared_sql: SharedSql,
-    pub(super) rowwise_sql: RowwiseSql,
     pub(super) flavor: Flavor,
     /// `None` if the messages table lacks the index of due messages, or hides it.
     pub(super) due_index_hint: Option<String>,
@@ -123,13 +125,33 @@ impl Dialect for MySql {
 
     fn on_conflict(table: &str, _key: &str, changes: &[(&str, &str)], condition: &str) -> String {
         let changes = list(changes, |&(column, value)| {
-            let value = match value.strip_prefix("excluded.") {
-                Some(inserted) => &format!("VALUES({inserted})"),
-                None => value,
-            };
+            let mut parts = value.split("excluded.");
+            let mut value = parts.next().unwrap_or_default().to_owned();
+            for (inserted, rest) in parts.map(split_name) {
+                value += &format!("VALUES({inserted}){rest}");
+            }
             format!("{table}.{column} = IF({condition}, {value}, {table}.{column})")
         });
         format!("ON DUPLICATE KEY UPDATE {changes}")
+    }
+
+    /// Only the condition may have a `WHERE`.
+    fn upsert(statement: String) -> String {
+        let rewrite = || {
+            let (insert, update) = statement.split_once(" ON CONFLICT ")?;
+            let (table, _) = insert.strip_prefix("INSERT INTO ")?.split_once(' ')?;
+            let (key, update) = update.split_once(" DO UPDATE SET ")?;
+            let (mut rest, condition) = update.rsplit_once(" WHERE ").unwrap_or((update, "TRUE"));
+            let mut changes = Vec::new();
+            while let Some((column, after)) = rest.split_once(" = ") {
+                let value;
+                (value, rest) = split_outside_parentheses(after, ',');
+                changes.push((column.trim(), value));
+            }
+            let update = Self::on_conflict(table, key, &changes, condition);
+            Some(format!("{insert} {update}"))
+        };
+        rewrite().unwrap_or(statement)
     }
 }
 
@@ -221,7 +243,7 @@ pub(super) fn delete_by_key(table: &str, indexes: &str, key: &[&str], rows: &[St
 
 /// Formats bytes as a hex literal.
 pub(super) fn binary(bytes: impl AsRef<[u8]>) -> String {
-    format!("X'{}'", Hex(bytes.as_ref()))
+    format!("X'{}'", hex::encode(bytes.as_ref()))
 }
 
 /// Formats a setting's value as a string literal.
@@ -237,7 +259,7 @@ pub(super) fn seconds(duration: Duration) -> u64 {
 
 /// Returns the name of a lock for work on a table. It is hashed, because lock names are limited to 64 characters.
 pub(super) fn lock_name(work: &str, table: &str) -> String {
-    format!("inbox_{work}_{}", Hex(&Sha256::digest(table)[..16]))
+    format!("inbox_{work}_{}", hex::encode(&Sha256::digest(table)[..16]))
 }
 
 #[cfg(test)]
@@ -254,6 +276,18 @@ mod tests {
         assert!(!Flavor::of_version("5.5.5-10.5.8-MariaDB").is_supported());
         assert!(Flavor::of_version("8.0.36-28").is_supported());
         assert!(!Flavor::of_version("5.7.44-log").is_supported());
+    }
+
+    #[test]
+    fn a_shared_upsert_checks_its_condition_for_each_column() {
+        let shared = "INSERT INTO t (a, b) VALUES ($1, $2) ON CONFLICT (a) DO UPDATE SET \
+            b = f(excluded.b, t.b = 1), c = excluded.a + excluded.b WHERE t.c IN (1, 2)";
+        assert_eq!(
+            MySql::upsert(shared.to_owned()),
+            "INSERT INTO t (a, b) VALUES ($1, $2) ON DUPLICATE KEY UPDATE \
+             t.b = IF(t.c IN (1, 2), f(VALUES(b), t.b = 1), t.b), \
+             t.c = IF(t.c IN (1, 2), VALUES(a) + VALUES(b), t.c)"
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use sqlx::MySql;
 
 use super::dialect::{Flavor, Statements, binary};
 use crate::db::driver::dialect::{list, time_literal};
-use crate::db::tables::claim::{AttemptCounts, ClaimOutcome, Claims, StoredAs};
+use crate::db::tables::claim::{AttemptCounts, ClaimOutcome, Claims, StoredAs, Won};
 
 #[derive(Debug)]
 pub(super) struct EarlyReads {
@@ -35,11 +35,11 @@ pub(super) fn check(
 ) -> Option<String> {
     let (mut ids, mut earliest) = (Vec::new(), None);
     for (claim, outcome) in claims.claims.iter().zip(outcomes) {
-        let ClaimOutcome::Won {
+        let ClaimOutcome::Won(Won {
             kept,
             is_below_watermark,
             ..
-        } = *outcome
+        }) = *outcome
         else {
             continue;
         };

@@ -15,9 +15,10 @@ use super::session::Xid;
 use super::settings::{PoolSettings, table_wait};
 use crate::db::database::Replicating;
 use crate::db::driver::begin::{Begin, IDLE_MARGIN, MAX_LOCK_WAIT};
-use crate::db::driver::query::{all_rows, is_held_up, one_row, run};
+use crate::db::driver::dialect::syntax;
+use crate::db::driver::query::{all_rows, is_locked_out, one_row, run};
 use crate::db::driver::table_names::TableNames;
-use crate::db::driver::templates::{RowwiseSql, SharedSql, SqlFiles};
+use crate::db::driver::templates::{SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::startup::schema::{Catalog as _, check_tables};
 use crate::db::values::letter_status::IS_BLOCKING;
@@ -54,11 +55,11 @@ pub(super) async fn inspect(
     check_server(&settings, flavor, options, &mut findings);
     check_sessions(&settings, &mut findings);
     let names = TableNames::new::<MySql>(tables, &database);
-    let files = SqlFiles::new(SQL_FILES, &names).with("is_blocking", IS_BLOCKING);
+    let files =
+        SqlFiles::new(SQL_FILES, &names, syntax::<MySql>()).with("is_blocking", IS_BLOCKING);
     let statements = Statements {
         sql: MySqlSql::load(&files)?,
         shared_sql: SharedSql::load(&files)?,
-        rowwise_sql: RowwiseSql::load(&files)?,
         tables: names,
         flavor,
         due_index_hint,
@@ -286,7 +287,7 @@ pub(super) async fn try_transaction(
     };
     match trial.await {
         // Even an empty transaction waits for a backup's lock.
-        Err(error) if is_held_up::<MySql>(&error) => Err(error),
+        Err(error) if is_locked_out::<MySql>(&error) => Err(error),
         Err(refusal) if number(&refusal).is_some() => Ok(Some(Finding::problem(format!(
             "the server rejected the XA transaction that handlers run in, or its settings ({refusal}); connect \
              directly to a MariaDB or MySQL server that is not part of a Galera cluster"

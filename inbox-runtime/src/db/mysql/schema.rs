@@ -8,7 +8,7 @@ use sqlx::{MySql, MySqlConnection};
 
 use super::dialect::literal;
 use super::errors::number;
-use crate::db::driver::query::{Query, all_rows, is_held_up, run};
+use crate::db::driver::query::{Query, all_rows, is_locked_out, run};
 use crate::db::startup::schema::{Catalog, Column, Content, Described, Index, Table};
 
 const ER_TABLEACCESS_DENIED: u16 = 1142;
@@ -48,7 +48,7 @@ impl Catalog for MySql {
         Ok(described)
     }
 
-    fn holds(column: &Column, content: Content) -> bool {
+    fn can_store(column: &Column, content: Content) -> bool {
         let family = column.family();
         let is_bytes = family == "varbinary" || family.ends_with("blob");
         let is_text = (family == "varchar" || family.ends_with("text"))
@@ -146,7 +146,7 @@ pub(super) async fn denied(conn: &mut MySqlConnection, table: &str) -> sqlx::Res
         let statement = literal(&format!("{privilege} {rest}"));
         let probe = format!("PREPARE inbox_probe FROM {statement}; DEALLOCATE PREPARE inbox_probe");
         match run::<MySql>(conn, probe).await {
-            Err(error) if number(&error).is_none() || is_held_up::<MySql>(&error) => {
+            Err(error) if number(&error).is_none() || is_locked_out::<MySql>(&error) => {
                 return Err(error);
             }
             Err(error) if number(&error) == Some(ER_TABLEACCESS_DENIED) => {

@@ -12,7 +12,7 @@ use super::early_reads::EarlyReads;
 use super::errors::number;
 use super::interrupt::Interrupt;
 use super::settings::{PoolSettings, table_wait};
-use crate::db::database::{Backend, Sessions};
+use crate::db::database::{Backend, Connecting};
 use crate::db::driver::begin::{Begin, MAX_LOCK_WAIT};
 use crate::db::driver::query::{
     QueryResults, Row, begin_counted, check_depth, one_row, out_of_sync, read_only, run, unwind_to,
@@ -145,7 +145,7 @@ impl Display for Xid {
     }
 }
 
-impl Sessions for MySql {
+impl Connecting for MySql {
     type State = State;
 
     async fn prepare(

@@ -9,26 +9,17 @@ use super::dialect::binary;
 use crate::db::database::{Backend, Storing};
 use crate::db::driver::query::all_rows;
 use crate::db::tables::stored::order::select_head;
-use crate::db::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
-use crate::db::tables::stored::{
-    FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, StoredRows,
-};
+use crate::db::tables::stored::rowwise::lease_rowwise;
+use crate::db::tables::stored::{FirstRow, LeaseTerms, LeasedMessage, StoredRows};
 
 impl Storing for MySql {
-    async fn insert(
-        rows: &mut StoredRows<'_, Self>,
-        new: &[NewMessage<'_>],
-    ) -> sqlx::Result<Inserted> {
-        insert_rowwise::<Self>(rows.conn, &rows.statements.rowwise_sql, new).await
-    }
-
     async fn lease(
         backend: &mut Backend<Self>,
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         let statements = Arc::clone(&backend.statements);
         let count_due = Some(&statements.sql.count_due);
-        lease_rowwise(backend, &statements.rowwise_sql, count_due, terms).await
+        lease_rowwise(backend, count_due, terms).await
     }
 
     /// Uses one statement per key, because in a subquery MySQL would read all of the key's rows. The statements are not

@@ -10,6 +10,7 @@ use super::retention::{Bookmark, Bookmarks, Expiry, PurgeTarget, is_needed, olde
 use crate::db::database::Storage;
 use crate::db::driver::dialect::{Dialect, age, count_up_to, time_literal};
 use crate::db::driver::query::{Query, one_row};
+use crate::db::driver::rows::rows;
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{self, BY_KEY, ClaimKey};
@@ -36,23 +37,12 @@ pub(crate) struct TableSize {
     pub(crate) oldest: Option<Duration>,
 }
 
-/// The statistics queries on one connection.
-pub(crate) struct StatisticsRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
-    statements: &'c Db::Statements,
-    tables: &'c TableNames,
+rows! {
+    /// The statistics queries on one connection.
+    StatisticsRows
 }
 
-impl<'c, Db: Storage> StatisticsRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let tables = Db::table_names(statements);
-        Self {
-            conn,
-            statements,
-            tables,
-        }
-    }
-
+impl<Db: Storage> StatisticsRows<'_, Db> {
     /// Measures the tables that grow. This needs a transaction, and changes the planner's settings for the rest of it.
     pub(crate) async fn sizes(&mut self, expiries: &[Expiry]) -> sqlx::Result<Vec<TableSize>> {
         let (tables, mut sizes) = (self.tables, Vec::new());

@@ -8,6 +8,7 @@ use inbox_core::schema::{TableKind, Tables};
 use crate::db::database::InboxDatabase;
 use crate::db::driver::dialect::{Dialect, age, list};
 use crate::db::driver::query::{Query, all_rows, one_row, run};
+use crate::db::driver::rows::rows;
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{self, ClaimKey};
 use crate::db::tables::reports::Report as _;
@@ -16,10 +17,9 @@ use crate::db::values::letter_status::{IS_BLOCKING, IS_OPEN_LETTER};
 use crate::db::values::permits::Permits;
 use crate::db::values::status::MessageStatus::{Done, Pending};
 
-/// The test kit's tables on one connection. Its methods need no transaction.
-pub(crate) struct TestRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
-    tables: &'c TableNames,
+rows! {
+    /// The test kit's tables on one connection. Its methods need no transaction.
+    TestRows
 }
 
 /// The messages that count as due when their time has come.
@@ -52,12 +52,7 @@ pub(crate) struct MessageState {
     pub(crate) failure: Option<String>,
 }
 
-impl<'c, Db: Dialect> TestRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let tables = Db::table_names(statements);
-        Self { conn, tables }
-    }
-
+impl<Db: Dialect> TestRows<'_, Db> {
     pub(crate) async fn drop_tables(
         conn: &mut Db::Connection,
         tables: &Tables,
@@ -134,7 +129,7 @@ impl<'c, Db: Dialect> TestRows<'c, Db> {
         Ok(MessageState {
             dead_letter: row.optional_text("dead_letter")?,
             is_claimed: claim.is_some(),
-            failure: row.optional_text("last_failure")?,
+            failure: row.optional_failure("last_failure")?,
         })
     }
 

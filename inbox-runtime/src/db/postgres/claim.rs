@@ -12,17 +12,17 @@ use sqlx::{Postgres, Row as _};
 
 use super::dialect::Statements;
 use super::durability::{push_commit, record_server};
-use super::literals::{bytes_of_hex, epoch_seconds, plain_array, text, texts, times};
+use super::literals::{bytes_of_hex, epoch_seconds, hex_of, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
 use super::prepared::{Prepared, inline};
 use super::procedure::Procedure;
 use super::session::{begin_to_read, between_transactions, push_begin_unchecked};
 use crate::db::database::{Backend, Claiming, Partitioning as _};
-use crate::db::driver::dialect::{Hex, time_literal};
+use crate::db::driver::dialect::time_literal;
 use crate::db::driver::query::{Query, QueryResults, Row, check_depth, out_of_sync, run};
 use crate::db::tables::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
-    NextClaimed, StoredAs, read_watermark, select,
+    NextClaimed, StoredAs, Won, read_watermark, select,
 };
 
 /// The lock timeout of a shared transaction. The server takes a second to detect a deadlock.
@@ -225,7 +225,7 @@ fn push_one(pipeline: &mut Pipeline<'_>, group: &Claims<'_>, nonce: i64) -> Opti
     let consumer = text(claim.key.consumer);
     let kind = text(claim.message_type.as_deref());
     let correlation = text(claim.correlation_id.as_deref());
-    let hash = Hex(claim.payload_hash.as_bytes());
+    let hash = hex_of(&claim.payload_hash);
     let values = format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}");
     let Some(created_at) = claim.key.created_at else {
         let procedure = pipeline.statements.procedure.as_ref();
@@ -262,7 +262,7 @@ fn push_many(
     );
     let kinds = texts(claims.iter().map(|claim| claim.message_type.as_deref()));
     let correlations = texts(claims.iter().map(|claim| claim.correlation_id.as_deref()));
-    let hashes = plain_array(claims.iter().map(|it| Hex(it.payload_hash.as_bytes())));
+    let hashes = plain_array(claims.iter().map(|it| hex_of(&it.payload_hash)));
     let values = format_args!("{ids},{consumer},{kinds},{correlations},{hashes},'{nonce}'");
     if has_created_at {
         let times = times(claims.iter().map(|claim| claim.key.created_at));
@@ -338,7 +338,9 @@ impl SentClaims<'_> {
             }
         }
         for row in self.history.map_or(&[][..], |at| results.rows_of(at)) {
-            if let ClaimOutcome::Won { counted, kept, .. } = self.outcome_of(row, &mut outcomes)? {
+            if let ClaimOutcome::Won(Won { counted, kept, .. }) =
+                self.outcome_of(row, &mut outcomes)?
+            {
                 match str_at(row, 1)? {
                     "dead" => *kept = Some(StoredAs::Dead),
                     "parked" => *kept = kept.or(Some(StoredAs::Parked)),
@@ -416,7 +418,7 @@ pub(super) fn read_existing(
     for row in rows {
         let hash = str_at(row, 1)?;
         let claim = ExistingClaim {
-            payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)),
+            payload_hash: (!hash.is_empty()).then(|| bytes_of_hex(hash)).transpose()?,
             message_type: row.optional_text(3)?,
             age: row.optional_age(2)?.unwrap_or_default(),
         };

@@ -1,7 +1,7 @@
 //! Sends the fence, COMMIT and the next claims in one round trip. The count of completed statements gives the outcome.
 
-use inbox_core::__internal::Isolation;
-use sqlx::{Connection as _, Postgres};
+use inbox_core::__internal::{Isolation, driver};
+use sqlx::Postgres;
 
 use super::claim::push_claims;
 use super::durability::{push_commit, record_server};
@@ -27,7 +27,7 @@ impl Committing for Postgres {
             return (outcome, None);
         }
         // Wait for any query that the handler abandoned. Its response comes first, and may never arrive.
-        if let Err(error) = backend.tx.conn().flush().await {
+        if let Err(error) = driver::flush::<Self>(backend.tx.conn()).await {
             return (fence_failed(error), None);
         }
         match backend.tx.has_interrupted_nested().await {

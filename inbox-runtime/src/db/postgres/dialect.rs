@@ -12,11 +12,14 @@ use super::procedure::{self, Procedure};
 use crate::db::driver::begin::{IDLE_MARGIN, MAX_LOCK_WAIT};
 use crate::db::driver::dialect::{Dialect, WaitLimit};
 use crate::db::driver::table_names::TableNames;
-use crate::db::driver::templates::{SharedSql, sql_files, templates};
+use crate::db::driver::templates::{SharedSql, templates};
 
 /// The statements on the delivery path.
 pub(super) const SQL_FILES: &str = concat!(
-    sql_files!("postgres"),
+    include_str!("../../../sql/postgres/claim.sql"),
+    include_str!("../../../sql/postgres/attempts.sql"),
+    include_str!("../../../sql/postgres/stored.sql"),
+    include_str!("../../../sql/postgres/outbox.sql"),
     include_str!("../../../sql/postgres/steps.sql")
 );
 

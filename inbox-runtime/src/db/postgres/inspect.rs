@@ -19,6 +19,7 @@ use super::literals::text;
 use super::procedure::Procedure;
 use super::{durability, partitions};
 use crate::db::driver::begin::IDLE_MARGIN;
+use crate::db::driver::dialect::syntax;
 use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::{SharedSql, SqlFiles};
@@ -134,7 +135,7 @@ pub(super) async fn inspect(
         true => "set_config('default_toast_compression', 'lz4', true) IS NOT NULL",
         false => "TRUE",
     };
-    let mut files = SqlFiles::new(SQL_FILES, &names)
+    let mut files = SqlFiles::new(SQL_FILES, &names, syntax::<Postgres>())
         .with("is_blocking", IS_BLOCKING)
         .with("may_have_won", may_have_won)
         .with("unless_read_only", &unless_read_only)

@@ -6,6 +6,8 @@
 use std::fmt::{self, Display, Formatter, Write as _};
 use std::time::SystemTime;
 
+use inbox_core::__internal::PayloadHash;
+
 use crate::db::driver::dialect::list;
 use crate::db::driver::time::microseconds;
 
@@ -86,11 +88,18 @@ fn write_list(
     Ok(())
 }
 
-/// Decodes hex digits.
-pub(super) fn bytes_of_hex(text: &str) -> Vec<u8> {
-    let digit = |digit: &u8| char::from(*digit).to_digit(16).unwrap_or_default() as u8;
-    let byte = |pair: &[u8]| pair.iter().fold(0, |byte, next| byte << 4 | digit(next));
-    text.as_bytes().chunks(2).map(byte).collect()
+/// Displays a hash as hex digits, without an allocation.
+pub(super) fn hex_of(hash: &PayloadHash) -> impl fmt::Display {
+    fmt::from_fn(|f| {
+        let mut digits = [0; 2 * size_of::<PayloadHash>()];
+        hex::encode_to_slice(hash.as_bytes(), &mut digits).or(Err(fmt::Error))?;
+        f.write_str(str::from_utf8(&digits).or(Err(fmt::Error))?)
+    })
+}
+
+/// Decodes the result of `encode(.., 'hex')`.
+pub(super) fn bytes_of_hex(text: &str) -> sqlx::Result<Vec<u8>> {
+    hex::decode(text).map_err(|error| sqlx::Error::Decode(error.to_string().into()))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use super::dialect::Statements;
 use super::errors::{DEADLOCK_DETECTED, sqlstate};
 use super::literals::{text, texts};
 use crate::db::database::Partitioning;
-use crate::db::driver::dialect::{Hex, time_literal};
+use crate::db::driver::dialect::time_literal;
 use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::{from_micros, seconds};
@@ -606,7 +606,11 @@ fn prefix(names: &TableNames, consumer: &str) -> String {
         .filter(char::is_ascii_alphanumeric)
         .take(16)
         .collect();
-    format!("inbox_{}_{}_", label.to_ascii_lowercase(), Hex(&hash[..6]))
+    format!(
+        "inbox_{}_{}_",
+        label.to_ascii_lowercase(),
+        hex::encode(&hash[..6])
+    )
 }
 
 /// Parses the end of a partition's name: its start and its end, in seconds since 1970.

@@ -18,7 +18,7 @@ use super::citus::objects;
 use super::errors::{INSUFFICIENT_PRIVILEGE, UNDEFINED_FUNCTION, sqlstate};
 use super::guards::{FLUSH_COMMIT, unless_read_only};
 use super::literals::text;
-use crate::db::driver::dialect::Hex;
+use crate::db::driver::dialect::syntax;
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::SqlFiles;
@@ -111,12 +111,16 @@ impl<'a> Code<'a> {
 
     fn fill(&self, statement: &str, value: (&str, &str)) -> sqlx::Result<String> {
         let name = objects::name(&self.names.plain, &self.suffix);
-        let template = SqlFiles::new(SQL, self.names).template(statement)?;
+        let template =
+            SqlFiles::new(SQL, self.names, syntax::<sqlx::Postgres>()).template(statement)?;
         Ok(template.fill(&[("procedure", &name), value]))
     }
 
     async fn look_up(&self, conn: &mut PgConnection) -> sqlx::Result<Row<Postgres>> {
-        let (tables, files) = (&self.names.plain, SqlFiles::new(SQL, self.names));
+        let (tables, files) = (
+            &self.names.plain,
+            SqlFiles::new(SQL, self.names, syntax::<sqlx::Postgres>()),
+        );
         let claims = tables.name(TableKind::Processed);
         Query::<Postgres>::new(files.template("find_procedure")?.text())
             .text(tables.schema_name())
@@ -131,7 +135,7 @@ impl<'a> Code<'a> {
 
 fn body(names: &TableNames) -> sqlx::Result<String> {
     let unless_read_only = unless_read_only(true, None);
-    let files = SqlFiles::new(SQL, names)
+    let files = SqlFiles::new(SQL, names, syntax::<sqlx::Postgres>())
         .with("and_lock", "")
         .with("lock_timeout", "$7")
         .with("unless_read_only", &unless_read_only)
@@ -144,6 +148,6 @@ fn body(names: &TableNames) -> sqlx::Result<String> {
 /// Returns the end of the procedure's name. It leaves out the schema, which only the server may know.
 fn suffix(tables: &Tables) -> sqlx::Result<String> {
     let body = body(&TableNames::new::<Postgres>(tables, "-"))?;
-    let hash = Hex(PayloadHash::of(body.as_bytes()).as_bytes()).to_string();
+    let hash = hex::encode(PayloadHash::of(body.as_bytes()).as_bytes());
     Ok(format!("claim_{hash:.8}"))
 }

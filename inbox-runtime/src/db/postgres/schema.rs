@@ -112,7 +112,7 @@ impl Catalog for Postgres {
         Ok(described)
     }
 
-    fn holds(column: &Column, content: Content) -> bool {
+    fn can_store(column: &Column, content: Content) -> bool {
         let name = column.type_name.as_str();
         match content {
             Content::Id(bytes) | Content::Text(bytes) => {

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::BoxFuture;
 use inbox_core::__internal::{Isolation, WorkerTx, driver};
-use sqlx::{Connection as _, PgPool, Postgres};
+use sqlx::{PgPool, Postgres};
 
 use super::dialect::{BEGIN_TO_READ, Statements, timeouts};
 use super::durability::commit;
@@ -14,7 +14,7 @@ use super::interrupt::Interrupt;
 use super::literals::text;
 use super::pipeline::{Pipeline, State, str_at};
 use super::prepared::Prepared;
-use crate::db::database::{Backend, Replicating as _, Sessions};
+use crate::db::database::{Backend, Connecting, Replicating as _};
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::Dialect as _;
 use crate::db::driver::lock::locking;
@@ -34,7 +34,7 @@ const fn spare_levels(statements: &Statements) -> usize {
     if statements.behind_pooler { 8 } else { 1 }
 }
 
-impl Sessions for Postgres {
+impl Connecting for Postgres {
     type State = State;
 
     async fn prepare(
@@ -92,7 +92,7 @@ impl Sessions for Postgres {
         pipeline.run().await?;
         let conn = backend.tx.conn();
         (0..depth).for_each(|_| driver::start_rollback::<Self>(conn));
-        conn.flush().await
+        driver::flush::<Self>(conn).await
     }
 
     async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {

@@ -11,6 +11,7 @@ use crate::db::database::Backend;
 use crate::db::driver::begin::Begin;
 use crate::db::driver::query::{Query, Row};
 use crate::db::tables::steps::{StepState, StepWrite};
+use crate::db::values::user_data::read_step_result;
 
 pub(super) async fn commit_step(
     backend: &mut Backend<Postgres>,
@@ -72,7 +73,7 @@ async fn store(
         .id(write.step)
         .text(&*token)
         .integer(write.lease.duration.as_micros())
-        .bytes(&result.json)
+        .step_result(result)
         .bytes(hash.as_bytes());
     let row = upsert.one(backend.tx.conn()).await?;
     commit(backend, None).await?;
@@ -80,11 +81,12 @@ async fn store(
 }
 
 fn read_state(row: &Row<Postgres>) -> sqlx::Result<StepState> {
-    let Some(json) = row.optional_text(0)?.as_deref().map(bytes_of_hex) else {
+    let Some(result) = row.optional_text(0)? else {
         return Ok(StepState::Leased);
     };
+    let hash = row.optional_text(1)?;
     Ok(StepState::Completed {
-        result: StepResult { json },
-        payload_hash: row.optional_text(1)?.as_deref().map(bytes_of_hex),
+        result: read_step_result(bytes_of_hex(&result)?),
+        payload_hash: hash.as_deref().map(bytes_of_hex).transpose()?,
     })
 }

@@ -56,18 +56,19 @@ impl Storing for Postgres {
         rows: &mut StoredRows<'_, Self>,
         new: &[NewMessage<'_>],
     ) -> sqlx::Result<Inserted> {
-        fn column<'a, T>(new: &[NewMessage<'a>], value: impl Fn(&NewMessage<'a>) -> T) -> Vec<T> {
-            new.iter().map(value).collect()
+        fn column<'a, R, T>(rows: &'a [R], value: impl Fn(&'a R) -> T) -> Vec<T> {
+            rows.iter().map(value).collect()
         }
+        let contents = column(new, |one| one.message.columns());
         let insert = sqlx::query_scalar(AssertSqlSafe(rows.statements.sql.store.text()))
             .bind(column(new, |one| one.message.key.message_id.encoded()))
             .bind(column(new, |one| one.message.key.consumer))
-            .bind(column(new, |one| one.message.source))
-            .bind(column(new, |one| one.message.content.document()))
-            .bind(column(new, |one| &one.message.content.original.payload[..]))
-            .bind(column(new, |one| one.message.content.message_type()))
+            .bind(column(&contents, |one| one.source))
+            .bind(column(&contents, |one| &*one.headers))
+            .bind(column(&contents, |one| one.payload))
+            .bind(column(&contents, |one| one.message_type.as_deref()))
             .bind(column(new, |one| one.ordering_key.map(StoredKey::as_str)))
-            .bind(column(new, |one| one.message.content.caused_by))
+            .bind(column(&contents, |one| one.caused_by))
             .bind(column(new, NewMessage::due))
             .bind(column(new, |one| {
                 i64::try_from(microseconds(one.message.key.created_at?)).ok()
@@ -114,7 +115,7 @@ impl Storing for Postgres {
         results
             .rows_of(lease)
             .iter()
-            .map(|row| LeasedMessage::read(row, nonce))
+            .map(|row| LeasedMessage::read(row, terms, nonce))
             .collect()
     }
 

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use sqlx::{Connection as _, Sqlite, SqliteConnection};
 
 use super::dialect::Statements;
-use crate::db::database::{Backend, Claiming, Sessions as _};
+use crate::db::database::{Backend, Claiming, Connecting as _};
 use crate::db::driver::query::{Query, Row, one_row};
 use crate::db::driver::templates::Template;
 use crate::db::tables::claim::{

@@ -6,7 +6,7 @@ use sqlx::{Connection as _, Sqlite};
 
 use super::errors::{ERROR, READONLY, is_known_rollback, result_code};
 use super::session::State;
-use crate::db::database::{Backend, Committing, Replicating, Sessions as _};
+use crate::db::database::{Backend, Committing, Connecting as _, Replicating};
 use crate::db::tables::claim::{Claims, NextClaimed};
 use crate::db::worker::bookkeeping;
 use crate::db::worker::commit::{CommitOutcome, CommitRequest};

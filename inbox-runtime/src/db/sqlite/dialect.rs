@@ -9,10 +9,13 @@ use sqlx::Sqlite;
 
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::table_names::TableNames;
-use crate::db::driver::templates::{RowwiseSql, SharedSql, sql_files, templates};
+use crate::db::driver::templates::{SharedSql, templates};
 
 /// The statements on the delivery path.
-pub(super) const SQL_FILES: &str = sql_files!("sqlite");
+pub(super) const SQL_FILES: &str = concat!(
+    include_str!("../../../sql/sqlite/claim.sql"),
+    include_str!("../../../sql/sqlite/scans.sql"),
+);
 
 templates! {
     /// The statements that are specific to SQLite.
@@ -27,7 +30,6 @@ pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: SqliteSql,
     pub(super) shared_sql: SharedSql,
-    pub(super) rowwise_sql: RowwiseSql,
     pub(super) claim_timeout: Duration,
     /// The pool's `PRAGMA synchronous`.
     pub(super) synchronous: i64,
@@ -44,6 +46,7 @@ impl Dialect for Sqlite {
         rtrim(rtrim(rtrim(message_id, char(31)), replace(message_id, char(31), '')), char(31)), message_id)";
     const TENANT_OF_ID: &str = "iif(substr(message_id, -1) = char(31), trim(substr(message_id, \
         length(rtrim(rtrim(message_id, char(31)), replace(message_id, char(31), '')))), char(31)), NULL)";
+    const GREATEST: &str = "max";
     // BEGIN IMMEDIATE has locked the whole file.
     const FOR_UPDATE: &str = "";
     const SKIP_LOCKED: &str = "";
@@ -108,9 +111,6 @@ impl Dialect for Sqlite {
 
     fn epoch_microseconds(time: &str) -> String {
         // Exact, unlike julianday().
-        format!(
-            "CAST(strftime('%s', {time}, 'auto') AS INTEGER) * 1000000 \
-             + CAST(substr(strftime('%f', {time}, 'auto'), 4) AS INTEGER) * 1000"
-        )
+        format!("CAST(round(unixepoch({time}, 'auto', 'subsec') * 1e3) AS INTEGER) * 1000")
     }
 }

@@ -7,8 +7,9 @@ use inbox_core::schema::Tables;
 use sqlx::{Sqlite, SqliteConnection};
 
 use super::dialect::{SQL_FILES, SqliteSql, Statements};
+use crate::db::driver::dialect::syntax;
 use crate::db::driver::table_names::TableNames;
-use crate::db::driver::templates::{RowwiseSql, SharedSql, SqlFiles};
+use crate::db::driver::templates::{SharedSql, SqlFiles};
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection, STATEMENT_OVERHEAD};
 use crate::db::startup::schema::check_tables;
 use crate::db::values::letter_status::IS_BLOCKING;
@@ -57,7 +58,7 @@ pub(super) async fn inspect(
     let names = TableNames::new::<Sqlite>(tables, "main");
     // RETURNING can refer to the new row only by the unqualified table name.
     let new_claim = names.processed.split_once('.').map_or("", |(_, name)| name);
-    let files = SqlFiles::new(SQL_FILES, &names)
+    let files = SqlFiles::new(SQL_FILES, &names, syntax::<Sqlite>())
         .with("is_blocking", IS_BLOCKING)
         .with("new_claim", new_claim);
     Ok(Inspection {
@@ -66,7 +67,6 @@ pub(super) async fn inspect(
         statements: Arc::new(Statements {
             sql: SqliteSql::load(&files)?,
             shared_sql: SharedSql::load(&files)?,
-            rowwise_sql: RowwiseSql::load(&files)?,
             tables: names,
             claim_timeout: options.claim_timeout,
             synchronous,

@@ -45,7 +45,7 @@ impl Catalog for Sqlite {
     }
 
     /// Follows the affinity rules: <https://www.sqlite.org/datatype3.html#determination_of_column_affinity>.
-    fn holds(column: &Column, content: Content) -> bool {
+    fn can_store(column: &Column, content: Content) -> bool {
         let has = |words: &[&str]| words.iter().any(|word| column.type_name.contains(word));
         let is_text = has(&["CHAR", "CLOB", "TEXT"]);
         let is_untouched = has(&["BLOB"]) || column.type_name.is_empty();

@@ -10,7 +10,7 @@ use sqlx::{Sqlite, SqliteConnection, SqlitePool};
 
 use super::dialect::Statements;
 use super::errors::{READONLY, result_code};
-use crate::db::database::{Backend, Sessions};
+use crate::db::database::{Backend, Connecting};
 use crate::db::driver::begin::Begin;
 use crate::db::driver::query::{begin_counted, one_row, read_only, run, unwind_to};
 
@@ -65,7 +65,7 @@ impl State {
     }
 }
 
-impl Sessions for Sqlite {
+impl Connecting for Sqlite {
     type State = State;
 
     async fn prepare(

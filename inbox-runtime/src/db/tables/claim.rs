@@ -124,7 +124,7 @@ pub(in crate::db) fn read_history<Db: Driver>(
 ) -> sqlx::Result<ClaimOutcome> {
     let dead = row.flag(2)?.then_some(StoredAs::Dead);
     let parked = row.flag(3)?.then_some(StoredAs::Parked);
-    Ok(ClaimOutcome::Won {
+    Ok(ClaimOutcome::Won(Won {
         // Both are NULL for a message that has never failed.
         counted: AttemptCounts::new(
             row.optional_as(0)?.unwrap_or(0),
@@ -134,7 +134,7 @@ pub(in crate::db) fn read_history<Db: Driver>(
         head: None,
         is_below_watermark: false,
         mark,
-    })
+    }))
 }
 
 /// The key of a claim.
@@ -352,8 +352,8 @@ impl<'a> Claims<'a> {
             found.insert(row.text(0)?, head);
         }
         for (claim, outcome) in self.claims.iter().zip(outcomes) {
-            if let ClaimOutcome::Won { head, .. } = outcome {
-                *head = claim.kept_key.and_then(|key| found.get(key).copied());
+            if let ClaimOutcome::Won(won) = outcome {
+                won.head = claim.kept_key.and_then(|key| found.get(key).copied());
             }
         }
         Ok(())
@@ -366,11 +366,8 @@ impl<'a> Claims<'a> {
         outcomes: &mut [ClaimOutcome],
     ) {
         for (claim, outcome) in self.claims.iter().zip(outcomes) {
-            if let ClaimOutcome::Won {
-                is_below_watermark, ..
-            } = outcome
-            {
-                *is_below_watermark = claim.key.is_below(watermark);
+            if let ClaimOutcome::Won(won) = outcome {
+                won.is_below_watermark = claim.key.is_below(watermark);
             }
         }
     }
@@ -411,40 +408,44 @@ impl ExistingClaim {
 #[non_exhaustive]
 pub enum ClaimOutcome {
     /// The claim was inserted, or locked for a rerun, so this transaction may process the message.
-    Won {
-        /// The message's failures and unfinished starts so far.
-        counted: AttemptCounts,
-        /// Whether the message is already parked or dead-lettered.
-        kept: Option<StoredAs>,
-        /// The first unfinished row of the message's ordering key, if the claim has looked for one.
-        head: Option<Head>,
-        /// Whether the message is so old that the purge may have deleted an earlier claim of it.
-        is_below_watermark: bool,
-        /// Identifies this transaction to [`Session::find_claim`](crate::db::Session::find_claim).
-        mark: ClaimMark,
-    },
+    Won(Won),
     /// Nothing was inserted. `Session::existing` must confirm that the claim exists,
     /// because a trigger can swallow an insert.
     Duplicate,
 }
 
+/// What the database returned with a successful claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Won {
+    /// The message's failures and unfinished starts so far.
+    pub(crate) counted: AttemptCounts,
+    /// Whether the message is already parked or dead-lettered.
+    pub(crate) kept: Option<StoredAs>,
+    /// The first unfinished row of the message's ordering key, if the claim has looked for one.
+    pub(crate) head: Option<Head>,
+    /// Whether the message is so old that the purge may have deleted an earlier claim of it.
+    pub(crate) is_below_watermark: bool,
+    /// Identifies this transaction to [`Session::find_claim`](crate::db::Session::find_claim).
+    pub(crate) mark: ClaimMark,
+}
+
 impl ClaimOutcome {
     /// Returns the outcome of a claim that was won, and whose history was not read.
     pub(in crate::db) fn without_history(mark: ClaimMark, has_dead_letter: bool) -> Self {
-        Self::Won {
+        Self::Won(Won {
             counted: AttemptCounts::default(),
             kept: has_dead_letter.then_some(StoredAs::Unknown),
             head: None,
             is_below_watermark: false,
             mark,
-        }
+        })
     }
 }
 
 /// A message's counts in the attempts table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
-pub struct AttemptCounts {
+pub(crate) struct AttemptCounts {
     /// The number of failures.
     pub attempts: u32,
     /// The number of attempts that started and never finished. Each may have crashed its process.
@@ -470,7 +471,7 @@ impl AttemptCounts {
 /// The form in which the database already holds an unprocessed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum StoredAs {
+pub(crate) enum StoredAs {
     /// An open or discarded dead letter.
     Dead,
     /// A stored message, or one that is parked until its next attempt.
@@ -481,7 +482,7 @@ pub enum StoredAs {
 
 /// The state of the first unfinished row of an ordering key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Head {
+pub(crate) enum Head {
     /// A process has taken it.
     Leased,
     /// It waits for a process to take it.

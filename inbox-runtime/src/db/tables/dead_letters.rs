@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use inbox_core::__internal::StoredId;
 use inbox_core::MessageId;
 
-use super::attempts;
+use super::attempts::AttemptRows;
 use super::claim::{BY_KEY, ClaimKey};
 use super::erase::IS_NOT_ERASED;
 use super::filter::{DeadLetterState, Filter};
 use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id, list};
-use crate::db::driver::query::{Query, Row, all_rows, one_by_one};
+use crate::db::driver::query::{Query, Row, all_rows, one_by_one, required};
+use crate::db::driver::rows::rows;
 use crate::db::driver::time::microseconds;
 use crate::db::values::content::{Content, Difference};
 use crate::db::values::dead_letter::{
@@ -30,23 +32,12 @@ use crate::db::values::tenant::without_tenant;
 /// entry only gives a copy a dead letter of its own.
 const MAX_COMPARED: usize = 16;
 
-/// The table of dead letters on one connection. Changes run in the caller's transaction.
-pub(crate) struct DeadLetterRows<'c, Db: Dialect> {
-    pub(in crate::db) conn: &'c mut Db::Connection,
-    statements: &'c Db::Statements,
-    pub(in crate::db) table: &'c str,
+rows! {
+    /// The table of dead letters on one connection. Changes run in the caller's transaction.
+    DeadLetterRows, dead_letters
 }
 
-impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let table = &Db::table_names(statements).dead_letters;
-        Self {
-            conn,
-            statements,
-            table,
-        }
-    }
-
+impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// Stores a dead letter. `existing` controls how an existing entry is updated.
     pub(crate) async fn store(
         self,
@@ -85,21 +76,17 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         let stored = Query::<Db>::new(insert)
             .id(letter.id.map(|id| storable_id(id.encoded())).as_deref())
             .id(letter.consumer)
+            .content(&letter.content.columns(letter.source))
             .bytes(&letter.entry_key())
-            .text(letter.source)
-            .text(letter.content.message_type().as_deref())
             .text(letter.handler)
             .text(letter.reason.as_str())
-            .text(letter.text.as_str())
+            .failure(letter.text)
             .integer(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
-            .text(letter.content.document().as_str())
-            .bytes(&letter.content.original.payload)
             .text(letter.recipients)
-            .time(letter.created_at)
             .id(letter.tenant)
             .id(cause::id(letter).as_str())
             .text(letter.rerun)
-            .id(letter.content.caused_by)
+            .time(letter.created_at)
             .execute(self.conn)
             .await
             .map_err(Db::explain_sequence_error)?;
@@ -121,7 +108,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         }
         // A replay needs the message's full age, to tell whether the claim of a copy may have expired.
         if let Some(waited_in) = letter.waited_in {
-            let messages = &Db::table_names(self.statements).messages;
+            let messages = &self.tables.messages;
             let since = format!(
                 "(SELECT delayed_since FROM {messages} WHERE id = {})",
                 waited_in.row
@@ -141,7 +128,9 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
         {
             let key = ClaimKey::new(consumer, message_id);
-            attempts::record::<Db>(self.conn, self.statements, key, None, 0).await?;
+            AttemptRows::<Db>::new(self.conn, self.statements)
+                .record(key, None, 0)
+                .await?;
         }
         Ok(())
     }
@@ -167,7 +156,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         let select = select.bytes(&entry_key).text(source).uncached();
         let (message_type, mut found) = (content.message_type(), None);
         for row in select.all(self.conn).await? {
-            let is_copy = row.bytes(1)? == **payload || (retries_vary && found.is_none());
+            let is_copy = row.payload(1)? == *payload || (retries_vary && found.is_none());
             if is_copy && row.optional_text(2)?.as_deref() == message_type.as_deref() {
                 found = Some(row.integer::<i64>(0)?);
             }
@@ -177,16 +166,12 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         // The headers say how the source read the payload, so all three belong together.
         let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET source = $1, headers = $2, payload = $3, caused_by = COALESCE($4, caused_by) \
-             WHERE id = {id} AND {IS_OPEN_LETTER}"
+            "UPDATE {table} SET source = $1, message_type = $2, headers = $3, payload = $4, \
+             caused_by = COALESCE($5, caused_by) WHERE id = {id} AND {IS_OPEN_LETTER}"
         ));
-        let document = content.document();
-        let update = update
-            .text(source)
-            .text(&*document)
-            .bytes(payload)
-            .id(content.caused_by);
-        update.uncached().execute(self.conn).await.map(drop)
+        let columns = content.columns(source);
+        let update = update.content(&columns).uncached();
+        update.execute(self.conn).await.map(drop)
     }
 
     /// Returns a subquery of the entries that may be those of a message: a few with the id `$1` and the consumer `$2`
@@ -205,14 +190,14 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         self,
         key: ClaimKey<'_>,
         content: Content<'_>,
-    ) -> sqlx::Result<Vec<(Option<Vec<u8>>, Option<String>)>> {
+    ) -> sqlx::Result<Vec<(Option<Bytes>, Option<String>)>> {
         let select = key.query::<Db>(format!(
             "SELECT CASE WHEN discarded_at IS NULL THEN payload END, message_type FROM {} WHERE {IS_BLOCKING}",
             self.comparable("payload, message_type, discarded_at", IS_BLOCKING)
         ));
         let entry_key = entry_key_of(key.consumer, key.message_id, content);
         let rows = select.bytes(&entry_key).uncached().all(self.conn).await?;
-        let read = |row: &Row<Db>| Ok((row.optional_bytes(0)?, row.optional_text(1)?));
+        let read = |row: &Row<Db>| Ok((row.optional_payload(0)?, row.optional_text(1)?));
         rows.iter().map(read).collect()
     }
 
@@ -305,7 +290,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
                 id: row.text("cause")?,
                 consumer: row.optional_text("consumer_name")?,
                 reason: DeadLetterReason::from_column(&row.text("reason")?),
-                pattern: cause::pattern(&row.text("failure")?),
+                pattern: cause::pattern(&row.failure("failure")?),
                 count: row.integer("letters")?,
                 first_failed_at: row.time("first_micros")?,
                 last_failed_at: row.time("last_micros")?,
@@ -321,7 +306,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         }
         let ids = has_id(ids.iter().copied());
         let select = format!("SELECT id, failure FROM {} WHERE {ids}", self.table);
-        let read = |row: &Row<Db>| Ok((row.integer("id")?, row.text("failure")?));
+        let read = |row: &Row<Db>| Ok((row.integer("id")?, row.failure("failure")?));
         all_rows::<Db>(self.conn, select)
             .await?
             .iter()
@@ -336,7 +321,8 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
             self.table
         );
         let row = Query::<Db>::new(select).id(id).optional(self.conn).await?;
-        row.map(|row| Ok(cause::pattern(&row.text(0)?))).transpose()
+        row.map(|row| Ok(cause::pattern(&row.failure(0)?)))
+            .transpose()
     }
 
     /// Returns an entry with its message, unless it was discarded.
@@ -351,9 +337,9 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
         };
         Ok(Some(DeadLetterDetails {
             entry: entry(&row)?,
-            document: row.text("headers")?,
+            document: required("headers", row.headers("headers")?)?,
             caused_by: row.optional_text("caused_by")?,
-            payload: row.bytes("payload")?.into(),
+            payload: row.payload("payload")?,
         }))
     }
 
@@ -428,7 +414,7 @@ impl<'c, Db: Dialect> DeadLetterRows<'c, Db> {
 
     /// Resets the attempt counts of the messages of dead letters.
     pub(crate) async fn reset_attempts(self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
-        let attempts = &Db::table_names(self.statements).attempts;
+        let attempts = &self.tables.attempts;
         let delete =
             |key: &ClaimKey<'_>| format!("DELETE FROM {attempts} WHERE {}", key.condition::<Db>());
         let deletes = Vec::from_iter(keys.iter().map(delete));
@@ -519,7 +505,7 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         message_type: row.optional_text("message_type")?,
         handler: row.optional_text("handler")?,
         reason,
-        failure: row.text("failure")?,
+        failure: row.failure("failure")?,
         replayed_by: row.optional_text("replayed_by")?,
         attempts: row.integer("attempts")?,
         rerun: row.optional_text("rerun")?,

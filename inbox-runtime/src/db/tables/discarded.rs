@@ -18,7 +18,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
     pub(crate) async fn discard(self, id: i64) -> sqlx::Result<()> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
         let select = Query::<Db>::new(format!("SELECT payload FROM {table} WHERE id = $1"));
-        let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.bytes(0)?);
+        let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.payload(0)?);
         let update = Query::<Db>::new(format!(
             "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, headers = '', \
              status = CASE WHEN {IS_OPEN_LETTER} THEN 'discarded' ELSE 'superseded' END WHERE id = $1"

@@ -62,7 +62,7 @@ impl Erasable {
     ];
 
     /// Returns `true` if the rows are whole messages, which have a row id and may be unfinished.
-    const fn holds_messages(self) -> bool {
+    const fn has_messages(self) -> bool {
         matches!(self, Self::DeadLetters | Self::Messages | Self::Outbox)
     }
 
@@ -85,7 +85,7 @@ impl Erasable {
         filter: &Filter,
         limit: usize,
     ) -> sqlx::Result<Vec<ErasableRow>> {
-        let (number, consumer) = if self.holds_messages() {
+        let (number, consumer) = if self.has_messages() {
             ("id", "NULL")
         } else {
             ("0", "consumer_name")
@@ -133,7 +133,7 @@ impl Erasable {
             Self::Attempts => ("last_failure = ''", "TRUE"),
         };
         let mut ids = Vec::new();
-        let mut key = if self.holds_messages() {
+        let mut key = if self.has_messages() {
             has_id(rows.iter().map(|row| row.number))
         } else {
             ids.extend(rows.iter().map(|row| row.message_id.as_str()));

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::reports::{Report, ReportRows, Timestamped};
-use crate::db::driver::dialect::{Dialect, Hex};
+use crate::db::driver::dialect::Dialect;
 
 #[derive(Serialize, Deserialize)]
 struct Found {
@@ -43,7 +43,7 @@ impl<Db: Dialect> ReportRows<'_, Db> {
     /// Records a gap. Returns `false` if it was already known.
     pub(crate) async fn add_gap(&mut self, source: &str, gap: &Gap) -> sqlx::Result<bool> {
         let found = Found {
-            name: Hex(&Sha256::digest(format!("{source}\0{}", gap.reader))).to_string(),
+            name: hex::encode(Sha256::digest(format!("{source}\0{}", gap.reader))),
             source: source.to_owned(),
             end: gap.end,
             description: gap.description.clone(),

@@ -11,6 +11,7 @@ use super::reports::{Report, ReportRows};
 use super::stored::heads::followers;
 use crate::db::driver::dialect::{Dialect, age, as_micros};
 use crate::db::driver::query::{Query, Row, all_rows, one_row};
+use crate::db::driver::rows::rows;
 use crate::db::values::permits::{MAX_PATIENCE, Permits};
 use crate::db::values::status::IS_CLAIMED;
 use crate::db::values::status::MessageStatus::Pending;
@@ -43,17 +44,12 @@ pub struct RateLimitWait {
     pub messages: u64,
 }
 
-/// The rate limits, in the open transaction.
-pub(crate) struct RateLimitRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
-    statements: &'c Db::Statements,
+rows! {
+    /// The rate limits, in the open transaction.
+    RateLimitRows, reports
 }
 
-impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        Self { conn, statements }
-    }
-
+impl<Db: Dialect> RateLimitRows<'_, Db> {
     /// Locks a limit, and returns it as of the database's present time, with that time.
     pub(crate) async fn lock(&mut self, name: &str) -> sqlx::Result<(Permits, SystemTime)> {
         let mut reports = ReportRows::<Db>::new(self.conn, self.statements);
@@ -152,10 +148,7 @@ impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
     /// Counts the postponed rows that are not due yet, and the rows behind all postponed ones. No other backlog has them.
     fn select_waiting(&self, consumer: &str, last_ticket: Duration, max: u64) -> String {
         const WAS_POSTPONED: &str = "requested_until IS NOT NULL AND delayed_since IS NOT NULL";
-        let (table, name) = (
-            &Db::table_names(self.statements).messages,
-            Db::text_literal(consumer),
-        );
+        let (table, name) = (&self.tables.messages, Db::text_literal(consumer));
         format!(
             "WITH postponed AS (SELECT ordering_key, next_attempt_at FROM {retries} AND {WAS_POSTPONED} \
                  ORDER BY next_attempt_at LIMIT {max}), \
@@ -176,7 +169,7 @@ impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
         let time = last_ticket.min(HandlerError::MAX_DELAY) + Duration::from_secs(1);
         format!(
             "{} WHERE status = {Pending} AND consumer_name = {} AND is_retry = 1 AND next_attempt_at <= {}",
-            Db::table_names(self.statements).messages,
+            self.tables.messages,
             Db::text_literal(consumer),
             Db::now_plus(&time.as_micros().to_string()),
         )
@@ -196,7 +189,7 @@ impl<'c, Db: Dialect> RateLimitRows<'c, Db> {
             "SELECT name, report, {}, {} AS now_micros FROM {} WHERE kind = '{}'",
             as_micros::<Db>("written_at"),
             Db::epoch_microseconds(Db::CURRENT_TIME),
-            Db::table_names(self.statements).reports,
+            self.tables.reports,
             Permits::KIND,
         )
     }

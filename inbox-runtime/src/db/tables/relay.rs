@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::standbys::{RecordedStandbys, Standbys};
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Query, all_rows, run};
-use crate::db::driver::table_names::TableNames;
+use crate::db::driver::rows::rows;
 use crate::db::values::owner::Owner;
 
 /// The only row of the relay table. It is empty until the first relay starts.
@@ -19,18 +19,12 @@ pub(crate) struct RelayRow {
     pub(crate) standbys: Standbys,
 }
 
-/// The relay table on one connection.
-pub(crate) struct RelayRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
-    tables: &'c TableNames,
+rows! {
+    /// The relay table on one connection.
+    RelayRows
 }
 
-impl<'c, Db: Dialect> RelayRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let tables = Db::table_names(statements);
-        Self { conn, tables }
-    }
-
+impl<Db: Dialect> RelayRows<'_, Db> {
     pub(crate) async fn get(&mut self) -> sqlx::Result<RelayRow> {
         let select = Query::<Db>::new(format!(
             "SELECT brokers, sent_retention_secs, standbys FROM {} WHERE id = 1",

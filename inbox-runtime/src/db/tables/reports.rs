@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::db::driver::dialect::{Dialect, as_micros};
 use crate::db::driver::query::{Query, all_rows, changed};
+use crate::db::driver::rows::rows;
 use crate::db::driver::time::microseconds;
 
 /// A kind of report. Other versions read it too, so only add fields, and give each a default.
@@ -22,18 +23,12 @@ pub(crate) struct Timestamped<R> {
     pub(crate) report: R,
 }
 
-/// The reports table on one connection. Its methods need no transaction.
-pub(crate) struct ReportRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
-    table: &'c str,
+rows! {
+    /// The reports table on one connection. Its methods need no transaction.
+    ReportRows, reports
 }
 
-impl<'c, Db: Dialect> ReportRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let table = &Db::table_names(statements).reports;
-        Self { conn, table }
-    }
-
+impl<Db: Dialect> ReportRows<'_, Db> {
     /// Writes a report, replacing any with the same name.
     pub(crate) async fn put<R: Report + Sync>(
         &mut self,

@@ -11,9 +11,10 @@ use inbox_core::__internal::{PayloadHash, StepResult};
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::{Driver, Query, Row, all_rows};
+use crate::db::values::user_data::read_step_result;
 
 /// The condition for a step that is leased with the token `$3`.
-const IS_HELD: &str = "result IS NULL AND leased_by = $3";
+const IS_OURS: &str = "result IS NULL AND leased_by = $3";
 
 /// The lease under which one attempt makes its external calls.
 #[derive(Debug, Clone, Copy)]
@@ -69,11 +70,11 @@ impl StepState {
         let [row] = rows else {
             return Ok(Self::Busy);
         };
-        let Some(json) = row.optional_bytes(0)? else {
+        let Some(result) = row.optional_bytes(0)?.map(read_step_result) else {
             return Ok(Self::Leased);
         };
         Ok(Self::Completed {
-            result: StepResult { json },
+            result,
             payload_hash: row.optional_bytes(1)?,
         })
     }
@@ -148,7 +149,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
             Db::CURRENT_TIME
         );
         let hash = payload_hash.as_bytes();
-        let update = self.query(update).id(step).bytes(&result.json).bytes(hash);
+        let update = self.query(update).id(step).step_result(result).bytes(hash);
         let is_first = update.execute(self.conn).await? > 0;
         Ok(is_first.then(|| StepState::Completed {
             result: result.clone(),
@@ -159,7 +160,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     /// Extends the lease of the steps that have no result yet.
     pub(crate) async fn renew(&mut self, lease: StepLease) -> sqlx::Result<()> {
         let update = format!(
-            "UPDATE {} SET leased_until = {}, written_at = {} WHERE {BY_KEY} AND {IS_HELD}",
+            "UPDATE {} SET leased_until = {}, written_at = {} WHERE {BY_KEY} AND {IS_OURS}",
             self.table,
             lease.until::<Db>(),
             Db::CURRENT_TIME,
@@ -173,7 +174,7 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     pub(crate) async fn release(&mut self, lease: StepLease) -> sqlx::Result<()> {
         let (table, long_ago) = (self.table, Db::from_epoch("0"));
         let update =
-            format!("UPDATE {table} SET leased_until = {long_ago} WHERE {BY_KEY} AND {IS_HELD}");
+            format!("UPDATE {table} SET leased_until = {long_ago} WHERE {BY_KEY} AND {IS_OURS}");
         let token = lease.token();
         let update = self.query(update).text(&*token);
         update.execute(self.conn).await.map(drop)

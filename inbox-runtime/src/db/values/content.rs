@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use inbox_core::__internal::{InvalidDocument, read_document, write_document};
+use inbox_core::__internal::{InvalidDocument, read_document};
 use inbox_core::Envelope;
 
 use super::failure_text::storable;
@@ -50,15 +50,21 @@ impl Received {
         }
     }
 
-    pub(in crate::db) fn from_document(
-        document: &str,
-        payload: impl Into<Bytes>,
-    ) -> Result<Self, InvalidDocument> {
-        let (original, needs_transform) = read_document(document, payload.into())?;
-        Ok(Self {
-            needs_transform,
-            ..Self::new(original)
-        })
+    /// Reads a row's message. If its headers are corrupted, returns only its payload, and the problem.
+    pub(in crate::db) fn read(
+        headers: Option<String>,
+        payload: Bytes,
+    ) -> (Self, Option<InvalidDocument>) {
+        match read_document(&headers.unwrap_or_default(), payload.clone()) {
+            Ok((original, needs_transform)) => (
+                Self {
+                    needs_transform,
+                    ..Self::new(original)
+                },
+                None,
+            ),
+            Err(error) => (Self::new(Envelope::new(payload)), Some(error)),
+        }
     }
 
     /// Returns the message as handlers see it.
@@ -86,7 +92,7 @@ pub struct Content<'a> {
     pub(crate) envelope: &'a Envelope,
     /// For a local message, the stored id of the message whose handler published it. Erasing that one erases this one.
     pub(crate) caused_by: Option<&'a str>,
-    needs_transform: bool,
+    pub(super) needs_transform: bool,
     recorded_type: Option<&'a str>,
 }
 
@@ -119,13 +125,8 @@ impl<'a> Content<'a> {
         self,
         row: &Row<Db>,
     ) -> sqlx::Result<Option<Difference>> {
-        let has_other_payload = row.bytes(0)? != self.original.payload;
+        let has_other_payload = row.payload(0)? != self.original.payload;
         Ok(self.difference(row.optional_text(1)?.as_deref(), has_other_payload))
-    }
-
-    /// Returns the value of the `headers` column.
-    pub(in crate::db) fn document(self) -> String {
-        write_document(self.original, self.needs_transform)
     }
 }
 

@@ -9,6 +9,10 @@ use sqlx::error::DatabaseError;
 
 use crate::log_mask::masked;
 
+/// Begins the failure of a handler that lost its lease by blocking. Later runs read it, so it is part of the stored
+/// format, and must not change.
+const BLOCKED_THREAD: &str = "the handler blocked its thread for longer than the lease";
+
 /// Error text in a form that every database can store.
 ///
 /// U+0000 is escaped as `\0`. Text longer than [`FailureText::MAX_BYTES`] is truncated at a character boundary, and
@@ -45,6 +49,15 @@ impl FailureText {
             Some(setting) => Self::new(format_args!("{text} (the server's `{setting}`)")),
             None => Self::new(text),
         }
+    }
+
+    /// Describes a handler that has blocked its thread. The `rest` of the sentence is only for operators.
+    pub(crate) fn of_blocked_thread(rest: &str) -> Self {
+        Self(format!("{BLOCKED_THREAD}{rest}"))
+    }
+
+    pub(crate) fn is_of_blocked_thread(&self) -> bool {
+        self.0.starts_with(BLOCKED_THREAD)
     }
 
     /// Returns the text for the log, without the values in a database's error.
@@ -107,5 +120,14 @@ mod tests {
         assert!(text.as_str().starts_with("\\0😀"));
         assert!(text.as_str().ends_with("[truncated, 20002 bytes total]"));
         assert!(!text.as_str().contains('\0'));
+    }
+
+    #[test]
+    fn a_blocked_thread_is_recognized_in_the_words_of_the_last_release() {
+        let stored = "the handler blocked its thread for longer than the lease, which expired because it could not be \
+            renewed; move the blocking work to `tokio::task::spawn_blocking`, or raise the builder's `lease`";
+        assert!(FailureText::new(stored).is_of_blocked_thread());
+        assert!(FailureText::of_blocked_thread("; other advice").is_of_blocked_thread());
+        assert!(!FailureText::new("the handler timed out").is_of_blocked_thread());
     }
 }

@@ -14,4 +14,5 @@ pub(super) mod status;
 pub(super) mod tenant;
 pub(super) mod unidentified;
 pub(super) mod unknown;
+pub(super) mod user_data;
 pub(super) mod waiting_state;

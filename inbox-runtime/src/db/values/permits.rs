@@ -1,6 +1,6 @@
 //! Decides when the steps of one rate limit make their calls. Nothing here reads a clock or the database.
 //!
-//! A *permit* allows one call. It is given out only just before its time, so that a hold takes effect immediately. A step
+//! A *permit* allows one call. It is given out only just before its time, so that throttling takes effect immediately. A step
 //! that would have to wait longer gets a *ticket*: a time at which to ask again. Tickets are spaced like permits, so
 //! waiting messages return at the limit's rate, however many there are.
 //!
@@ -39,7 +39,7 @@ pub(crate) struct PermitRequest {
 
 /// The response to a [`PermitRequest`], with the time from which it applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum Grant {
     Permit(Duration),
     Ticket(Duration),
 }
@@ -53,7 +53,8 @@ pub(crate) struct Permits {
     /// The next permit follows from this and the rate, so that a new rate applies immediately.
     last_permit: Option<i64>,
     /// The end of a wait that the service has asked for.
-    held_until: i64,
+    #[serde(rename = "held_until")]
+    throttled_until: i64,
     /// The end of the queue of new messages.
     next_ticket: i64,
     /// The end of the queue of messages with priority.
@@ -66,7 +67,7 @@ impl Permits {
     /// Moves the present forward.
     pub(crate) fn advance(&mut self, time: Duration) {
         let times = [
-            &mut self.held_until,
+            &mut self.throttled_until,
             &mut self.next_ticket,
             &mut self.next_priority_ticket,
         ];
@@ -78,7 +79,7 @@ impl Permits {
     }
 
     /// Gives out a permit or a ticket. `interval` is the time between two permits.
-    pub(crate) fn take(&mut self, interval: Duration, request: PermitRequest) -> Turn {
+    pub(crate) fn take(&mut self, interval: Duration, request: PermitRequest) -> Grant {
         let may_pass = request.has_priority || self.is_idle(interval);
         let (permit, interval) = (self.next_permit(interval).max(0), micros(interval));
         let mut ticket = permit.max(self.next_priority_ticket);
@@ -88,14 +89,14 @@ impl Permits {
         if (may_pass || ticket == permit) && permit <= micros(request.patience) {
             self.last_permit = Some(permit);
             self.record_wait(request.consumer, permit);
-            return Turn::Permit(duration(permit));
+            return Grant::Permit(duration(permit));
         }
         match request.has_priority {
             true => self.next_priority_ticket = ticket.saturating_add(interval),
             false => self.next_ticket = ticket.saturating_add(interval),
         }
         self.record_wait(request.consumer, ticket);
-        Turn::Ticket(duration(ticket).saturating_sub(LEAD))
+        Grant::Ticket(duration(ticket).saturating_sub(LEAD))
     }
 
     /// Returns the length of the queue if it is long, although a permit has gone unused. The tickets' holders are then
@@ -114,16 +115,20 @@ impl Permits {
     }
 
     /// Gives out no permits for this time, because a call of `consumer` was refused.
-    pub(crate) fn hold(&mut self, consumer: &str, time: Duration) {
-        self.held_until = self.held_until.max(micros(time));
+    pub(crate) fn throttle(&mut self, consumer: &str, time: Duration) {
+        self.throttled_until = self.throttled_until.max(micros(time));
         self.record_wait(consumer, micros(time));
     }
 
-    /// Ends the hold and forgets the tickets, because their holders are about to ask again. Any that stay parked are
+    /// Ends the throttling and forgets the tickets, because their steps are about to ask again. Any that stay parked are
     /// due by `last_due`.
     pub(crate) fn restart(&mut self, last_due: Duration) {
         self.shorten_queue(last_due);
-        (self.held_until, self.next_ticket, self.next_priority_ticket) = (0, 0, 0);
+        (
+            self.throttled_until,
+            self.next_ticket,
+            self.next_priority_ticket,
+        ) = (0, 0, 0);
     }
 
     /// Returns the consumers that have had to wait recently, with the time until the last of their tickets is due.
@@ -137,7 +142,7 @@ impl Permits {
         let after_last = self
             .last_permit
             .map(|last| last.saturating_add(micros(interval)));
-        after_last.unwrap_or(i64::MIN).max(self.held_until)
+        after_last.unwrap_or(i64::MIN).max(self.throttled_until)
     }
 
     /// Returns `true` if a whole permit has gone unused.

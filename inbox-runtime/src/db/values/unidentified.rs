@@ -9,14 +9,14 @@ use crate::db::driver::query::{Query, Row};
 
 /// Where an unidentified message comes from. Its rows share this in place of an id.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::db) enum Origin {
+pub(in crate::db) enum RowOrigin {
     /// It was parked, and got this random number.
     Parked(i64),
     /// It was replayed from the dead letter with this id.
     Replayed(i64),
 }
 
-impl Origin {
+impl RowOrigin {
     pub(in crate::db) fn parked() -> Self {
         // `fastrand` can start from the same seed in different processes, but `RandomState` is seeded by the system.
         Self::Parked(RandomState::new().hash_one(()).cast_signed())
@@ -123,7 +123,7 @@ fn join(names: &BTreeSet<String>) -> String {
 #[derive(Debug, Clone)]
 pub(crate) struct Unidentified {
     pub(in crate::db) row: i64,
-    pub(in crate::db) origin: Origin,
+    pub(in crate::db) origin: RowOrigin,
 }
 
 impl Unidentified {
@@ -131,15 +131,15 @@ impl Unidentified {
     pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<Self> {
         Ok(Self {
             row: row.integer("id")?,
-            origin: Origin::read(row)?,
+            origin: RowOrigin::read(row)?,
         })
     }
 
     /// Returns the dead letter that the message was replayed from.
     pub(crate) const fn dead_letter(&self) -> Option<i64> {
         match self.origin {
-            Origin::Parked(_) => None,
-            Origin::Replayed(letter) => Some(letter),
+            RowOrigin::Parked(_) => None,
+            RowOrigin::Replayed(letter) => Some(letter),
         }
     }
 }

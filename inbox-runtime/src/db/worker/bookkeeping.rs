@@ -2,7 +2,7 @@
 
 use super::commit::CommitRequest;
 use crate::db::database::Storing;
-use crate::db::tables::attempts;
+use crate::db::tables::attempts::AttemptRows;
 use crate::db::tables::stored::StoredRows;
 use crate::db::values::status::MessageStatus;
 
@@ -17,7 +17,9 @@ pub(in crate::db) async fn write<Db: Storing>(
         return Ok(false);
     }
     for key in done.keys_with_failures() {
-        attempts::forget::<Db>(conn, statements, *key).await?;
+        AttemptRows::<Db>::new(conn, statements)
+            .forget(*key)
+            .await?;
     }
     Ok(true)
 }

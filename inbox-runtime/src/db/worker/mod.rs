@@ -3,6 +3,8 @@
 #[cfg(any(feature = "mysql", feature = "sqlite"))]
 pub(super) mod bookkeeping;
 pub(super) mod commit;
+pub(super) mod config;
 pub(super) mod durability;
 pub(super) mod rerun;
 pub(super) mod session;
+mod tables;

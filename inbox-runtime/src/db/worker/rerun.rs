@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use crate::db::database::{Backend, Claiming, Purging};
 use crate::db::driver::dialect::time_literal;
-use crate::db::tables::attempts;
-use crate::db::tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome};
+use crate::db::tables::attempts::AttemptRows;
+use crate::db::tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Won};
 
 /// Locks a claim that the open transaction has inserted or found, and decides whether the rerun `name` may run.
 ///
@@ -38,15 +38,19 @@ pub(in crate::db) async fn lock<Db: Claiming>(
             Some(_) => {
                 let counted = match Db::known_counts(&backend.state) {
                     Some(counted) => counted,
-                    None => attempts::read::<Db>(backend.tx.conn(), &statements, key).await?,
+                    None => {
+                        AttemptRows::<Db>::new(backend.tx.conn(), &statements)
+                            .read(key)
+                            .await?
+                    }
                 };
-                return Ok(ClaimOutcome::Won {
+                return Ok(ClaimOutcome::Won(Won {
                     head: None,
                     mark: Db::adopt_claim(backend).await?,
                     counted,
                     kept: None,
                     is_below_watermark: false,
-                });
+                }));
             }
         }
     }

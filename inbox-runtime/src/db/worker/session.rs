@@ -1,172 +1,32 @@
-//! The runtime's side of a worker's connection.
+//! A worker's connection, and how its transactions begin and end. `tables.rs` has what they read and write.
 
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI64};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{
-    Cause, ConsumerName, ErrorClass, Published, RunningCall, StatementFault, Target, WorkerTx,
-    chain,
+    Cause, ConsumerName, ErrorClass, Published, RunningCall, WorkerTx, chain,
 };
-use inbox_core::adapter::Publisher;
 use inbox_core::{HandlerError, Tx};
 use sqlx::{Connection as _, Pool};
 
 use super::commit::{CommitOutcome, CommitRequest};
+use super::config::SessionConfig;
 use super::durability::Server;
 use super::rerun;
 use crate::db::database::{Backend, InboxDatabase};
 use crate::db::driver::begin::Begin;
 use crate::db::driver::query::check_depth;
-use crate::db::tables::attempts;
 use crate::db::tables::claim::{
-    self, AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim,
-    FoundClaim, NextClaimed,
+    ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, FoundClaim, NextClaimed,
 };
-use crate::db::tables::consumers::ConsumerRows;
-use crate::db::tables::dead_letters::DeadLetterRows;
-use crate::db::tables::outbox::{OutboxRows, RELAY_LOCK};
-use crate::db::tables::rate_limits::RateLimitRows;
-use crate::db::tables::relay::RelayRows;
-use crate::db::tables::reports::ReportRows;
-use crate::db::tables::steps::{self, StepKey, StepRows, StepState, StepWrite};
-use crate::db::tables::stored::{LeaseTerms, LeasedMessage, StoredRows};
-use crate::db::values::dead_letter::{DeadLetter, ExistingEntry};
-use crate::db::values::failure_text::FailureText;
+use crate::db::tables::outbox::RELAY_LOCK;
+use crate::db::tables::steps::{StepRows, StepState, StepWrite};
+use crate::db::tables::stored::{LeaseTerms, LeasedMessage};
 
 /// A commit that loses its connection after this long was probably stalled, and may still be.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
-
-/// How often a schema error closes its connection. A new one also has the role's latest settings and privileges.
-const REPLACE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The statements of one inbox, resolved at startup, and the knowledge about the server that its sessions share.
-pub struct SessionConfig<Db: InboxDatabase> {
-    statements: Arc<Db::Statements>,
-    target: Arc<Target>,
-    fault: Option<Arc<StatementFault>>,
-    has_hooks: bool,
-    /// The server to which the pool's address no longer leads.
-    former_primary: AtomicI64,
-    has_stalled_commit: AtomicBool,
-    /// When a schema error last closed a connection.
-    replaced_at: Mutex<Option<Instant>>,
-}
-
-impl<Db: InboxDatabase> SessionConfig<Db> {
-    /// Creates the configuration from the statements that the inspection returned.
-    pub(crate) fn new(statements: Arc<Db::Statements>) -> Self {
-        let target = Arc::new(Target::new::<Db>(&Db::table_names(&statements).plain));
-        Self {
-            statements,
-            target,
-            fault: None,
-            has_hooks: false,
-            former_primary: AtomicI64::new(Server::NONE.0),
-            has_stalled_commit: AtomicBool::new(false),
-            replaced_at: Mutex::default(),
-        }
-    }
-
-    /// Sets the namespace of outgoing messages, the publisher that validates them, their size limit, and whether to
-    /// notify other processes.
-    pub(crate) fn publishing(
-        mut self,
-        namespace: String,
-        tenant_header: Option<String>,
-        publisher: Option<Arc<dyn Publisher>>,
-        max_payload: u64,
-        notifies: bool,
-    ) -> Self {
-        self.target = Arc::new(Target {
-            publisher,
-            notifies,
-            max_payload,
-            namespace,
-            tenant_header,
-            ..Target::clone(&self.target)
-        });
-        self
-    }
-
-    /// Lets a test inject faults into handlers' statements.
-    pub(crate) fn with_fault(mut self, fault: Option<Arc<StatementFault>>) -> Self {
-        self.fault = fault;
-        self
-    }
-
-    pub(crate) const fn with_hooks(mut self, has_hooks: bool) -> Self {
-        self.has_hooks = has_hooks;
-        self
-    }
-
-    /// Returns `true` if the pool's hooks must run between messages.
-    pub(crate) const fn has_hooks(&self) -> bool {
-        self.has_hooks
-    }
-
-    pub(crate) fn statements(&self) -> &Db::Statements {
-        &self.statements
-    }
-
-    pub(crate) fn tenant_header(&self) -> Option<&str> {
-        self.target.tenant_header.as_deref()
-    }
-
-    pub(crate) fn namespace(&self) -> &str {
-        &self.target.namespace
-    }
-
-    /// Returns the largest value that the database can store, in bytes.
-    pub(crate) fn max_payload(&self) -> u64 {
-        self.target.max_payload
-    }
-
-    /// Keeps the sessions on this server from beginning transactions.
-    pub(crate) fn record_former_primary(&self, server: Server) {
-        self.former_primary.store(server.0, Relaxed);
-    }
-
-    /// Undoes [`record_former_primary`](Self::record_former_primary) if the address has moved back to this server.
-    pub(crate) fn record_primary(&self, server: Server) {
-        let _ = self
-            .former_primary
-            .compare_exchange(server.0, Server::NONE.0, Relaxed, Relaxed);
-    }
-
-    /// Returns `true` at most once in each [`REPLACE_INTERVAL`].
-    fn take_turn_to_replace(&self) -> bool {
-        let mut last = self
-            .replaced_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let is_due = last.is_none_or(|at| at.elapsed() >= REPLACE_INTERVAL);
-        if is_due {
-            *last = Some(Instant::now());
-        }
-        is_due
-    }
-
-    /// Returns `true` if an abandoned commit may still hold a session on the server.
-    pub(crate) fn has_stalled_commit(&self) -> bool {
-        self.has_stalled_commit.load(Relaxed)
-    }
-
-    pub(crate) fn set_stalled_commit(&self, is_stalled: bool) {
-        self.has_stalled_commit.store(is_stalled, Relaxed);
-    }
-}
-
-impl<Db: InboxDatabase> fmt::Debug for SessionConfig<Db> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("SessionConfig")
-            .field(&self.statements)
-            .finish()
-    }
-}
 
 /// A worker's connection from checkout to release.
 ///
@@ -178,10 +38,10 @@ impl<Db: InboxDatabase> fmt::Debug for SessionConfig<Db> {
 /// Methods return the error from the pool or the database. After an error, either drop the session, or call
 /// [`roll_back`](Self::roll_back) and drop it if that fails too.
 pub struct Session<Db: InboxDatabase> {
-    backend: Backend<Db>,
+    pub(super) backend: Backend<Db>,
     config: Arc<SessionConfig<Db>>,
     /// Whether the open transaction holds a claim that an earlier one committed.
-    holds_committed_claim: bool,
+    has_committed_claim: bool,
     /// Whether a handler may have used the open transaction.
     was_lent: bool,
     is_interrupted: bool,
@@ -201,7 +61,7 @@ impl<Db: InboxDatabase> Session<Db> {
         Ok(Self {
             backend,
             config,
-            holds_committed_claim: false,
+            has_committed_claim: false,
             was_lent: false,
             is_interrupted: false,
             has_met_schema_error: false,
@@ -242,7 +102,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     pub(crate) fn is_on_former_primary(&self) -> bool {
         self.server()
-            .is_some_and(|server| server.0 == self.config.former_primary.load(Relaxed))
+            .is_some_and(|server| self.config.is_former_primary(server))
     }
 
     fn check_primary(&self) -> sqlx::Result<()> {
@@ -271,25 +131,15 @@ impl<Db: InboxDatabase> Session<Db> {
             let outcome = rerun::lock::<Db>(&mut self.backend, claim.key, name)
                 .boxed()
                 .await?;
-            self.holds_committed_claim = outcomes == [ClaimOutcome::Duplicate];
+            self.has_committed_claim = outcomes == [ClaimOutcome::Duplicate];
             return Ok(vec![outcome]);
         }
         Ok(outcomes)
     }
 
     /// Returns `true` if the claim of a rerun was found rather than inserted.
-    pub(crate) const fn holds_committed_claim(&self) -> bool {
-        self.holds_committed_claim
-    }
-
-    /// Records in a rerun's claim that the rerun has taken effect. Only its handler's transaction may commit that.
-    pub(crate) async fn record_rerun(
-        &mut self,
-        claim: &Claim<'_>,
-        mark: ClaimMark,
-    ) -> sqlx::Result<()> {
-        let (conn, statements) = self.backend.parts();
-        rerun::record::<Db>(conn, statements, claim, mark).await
+    pub(crate) const fn has_committed_claim(&self) -> bool {
+        self.has_committed_claim
     }
 
     /// Reads the existing claims under keys that could not be claimed, in order.
@@ -393,7 +243,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     fn forget_transaction(&mut self) {
         self.backend.tx.forget_transaction();
-        self.holds_committed_claim = false;
+        self.has_committed_claim = false;
         self.was_lent = false;
     }
 }
@@ -489,143 +339,11 @@ impl<Db: InboxDatabase> Session<Db> {
         self.end_commit(committed.is_ok());
         committed
     }
-
-    /// Deletes the claim that the open transaction inserted, and fails if no row was deleted. A committed claim stays.
-    pub async fn withdraw_claim(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
-        if self.holds_committed_claim {
-            return Ok(());
-        }
-        let (conn, statements) = self.backend.parts();
-        claim::withdraw::<Db>(conn, statements, key).await
-    }
-
-    /// Like [`withdraw_claim`](Self::withdraw_claim), for the claims of a group.
-    pub(crate) async fn withdraw_claims(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
-        if self.holds_committed_claim {
-            return Ok(());
-        }
-        let (conn, statements) = self.backend.parts();
-        claim::withdraw_all::<Db>(conn, statements, keys).await
-    }
-
-    /// Counts a failure in the open transaction, and returns the number of attempts used. With `ends_start`, the
-    /// failure replaces a recorded start.
-    pub async fn record_failure(
-        &mut self,
-        key: ClaimKey<'_>,
-        failure: &FailureText,
-        ends_start: bool,
-    ) -> sqlx::Result<u32> {
-        let (conn, statements) = self.backend.parts();
-        let starts = -i8::from(ends_start);
-        let counted = attempts::record::<Db>(conn, statements, key, Some(failure), starts).await?;
-        Ok(counted.all())
-    }
-
-    /// Returns the time since a message's first counted failure, in the open transaction.
-    pub(crate) async fn failing_for(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
-        let (conn, statements) = self.backend.parts();
-        attempts::failing_for::<Db>(conn, statements, key).await
-    }
-
-    /// Returns the text of a message's last counted failure.
-    pub(crate) async fn last_failure(&mut self, key: ClaimKey<'_>) -> sqlx::Result<FailureText> {
-        let (conn, statements) = self.backend.parts();
-        attempts::last_failure::<Db>(conn, statements, key).await
-    }
-
-    /// Records the start of an attempt in its own transaction, and returns the new counts.
-    ///
-    /// Records nothing and returns `None` if, with those counts, the message `must_wait` for an exclusive run.
-    pub(crate) async fn record_start(
-        &mut self,
-        begin: &Begin,
-        key: ClaimKey<'_>,
-        must_wait: impl FnOnce(AttemptCounts) -> bool,
-    ) -> sqlx::Result<Option<AttemptCounts>> {
-        self.begin(begin).await?;
-        let (conn, statements) = self.backend.parts();
-        let counted = attempts::record::<Db>(conn, statements, key, None, 1).await?;
-        if must_wait(counted) {
-            self.roll_back().await?;
-            return Ok(None);
-        }
-        self.commit().await?;
-        Ok(Some(counted))
-    }
-
-    /// Records in its own transaction that a start has finished. Deletes all counts if the message was processed.
-    pub(crate) async fn forget_start(
-        &mut self,
-        begin: &Begin,
-        key: ClaimKey<'_>,
-        is_processed: bool,
-    ) -> sqlx::Result<()> {
-        self.begin(begin).await?;
-        let (conn, statements) = self.backend.parts();
-        if is_processed {
-            attempts::forget::<Db>(conn, statements, key).await?;
-        } else {
-            attempts::forget_start::<Db>(conn, statements, key).await?;
-        }
-        self.commit().await
-    }
-
-    /// Stores a dead letter in the open transaction.
-    pub async fn store_dead_letter(
-        &mut self,
-        letter: &DeadLetter<'_>,
-        existing: ExistingEntry,
-    ) -> sqlx::Result<()> {
-        self.dead_letters().store(letter, existing).await
-    }
 }
 
-/// Messages that wait in the database.
+/// Transactions of other tasks.
 impl<Db: InboxDatabase> Session<Db> {
-    /// Returns the messages table, in the open transaction.
-    pub(crate) fn messages(&mut self) -> StoredRows<'_, Db> {
-        let (conn, statements) = self.backend.parts();
-        StoredRows::new(conn, statements)
-    }
-
-    /// Returns the table of dead letters, in the open transaction.
-    pub(crate) fn dead_letters(&mut self) -> DeadLetterRows<'_, Db> {
-        let (conn, statements) = self.backend.parts();
-        DeadLetterRows::new(conn, statements)
-    }
-
-    /// Returns the consumers table, in the open transaction.
-    pub(crate) fn consumers(&mut self) -> ConsumerRows<'_, Db> {
-        let (conn, statements) = self.backend.parts();
-        ConsumerRows::new(conn, statements)
-    }
-
-    /// Returns the reports table, in the open transaction.
-    pub(crate) fn reports(&mut self) -> ReportRows<'_, Db> {
-        let (conn, statements) = self.backend.parts();
-        ReportRows::new(conn, statements)
-    }
-
-    /// Returns the rate limits, in the open transaction.
-    pub(crate) fn rate_limits(&mut self) -> RateLimitRows<'_, Db> {
-        let (conn, statements) = self.backend.parts();
-        RateLimitRows::new(conn, statements)
-    }
-
-    /// Returns the relay table, in the open transaction.
-    pub(crate) fn relay(&mut self) -> RelayRows<'_, Db> {
-        let (conn, statements) = self.backend.parts();
-        RelayRows::new(conn, statements)
-    }
-
-    /// Returns the outbox table, in the open transaction.
-    pub(crate) fn outbox(&mut self) -> OutboxRows<'_, Db> {
-        let (conn, statements) = self.backend.parts();
-        OutboxRows::new(conn, statements)
-    }
-
-    /// Begins a transaction that holds the outbox [lock](OutboxRows::lock).
+    /// Begins a transaction that has the relay's lock.
     pub(crate) async fn begin_round(&mut self, begin: &Begin) -> sqlx::Result<()> {
         self.check_primary()?;
         self.forget_transaction();
@@ -650,24 +368,11 @@ impl<Db: InboxDatabase> Session<Db> {
             return Ok(state);
         }
         self.begin(begin).await?;
-        let state = self.steps(write.key).write(write).await?;
+        let (conn, statements) = self.backend.parts();
+        let state = StepRows::<Db>::new(conn, statements, write.key)
+            .write(write)
+            .await?;
         self.commit().await.and(Ok(state))
-    }
-
-    /// Returns the steps of a message, in the open transaction.
-    pub(crate) fn steps<'s>(&'s mut self, key: ClaimKey<'s>) -> StepRows<'s, Db> {
-        let (conn, statements) = self.backend.parts();
-        StepRows::new(conn, statements, key)
-    }
-
-    /// Returns the numbers of the `steps` that have a result or are leased, in the open transaction.
-    pub(crate) async fn steps_without_call(
-        &mut self,
-        steps: &[(usize, &StepKey)],
-        max_lease: Duration,
-    ) -> sqlx::Result<Vec<usize>> {
-        let (conn, statements) = self.backend.parts();
-        steps::without_call::<Db>(conn, statements, steps, max_lease).await
     }
 
     /// Advances ordering keys and leases the messages that have been due longest, in its own transaction.

@@ -7,14 +7,15 @@ mod guard;
 mod state;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::adapter::Capabilities;
+use parking_lot::Mutex;
 
 use self::guard::Guard;
 use self::state::{Admission, Breaker, Probe};
-use super::job::{Job, Status};
+use super::job::{Job, JobState};
 use super::wait::{DeliveryFacts, Wait, in_memory};
 use crate::backoff::PERSISTENT_AFTER;
 use crate::db::{DeadLetterReason, FailureText, InboxDatabase};
@@ -23,7 +24,7 @@ use crate::process::{Cause, Fault, Finished, Invalid, Outcome, TransformError};
 use crate::routing::{Route, Subscriber, Target};
 use crate::settings::CircuitBreaker;
 
-/// How often a held job checks whether its breaker has closed, or its consumer was resumed.
+/// How often a deferred job checks whether its breaker has closed, or its consumer was resumed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Breakers<Db: InboxDatabase> {
@@ -67,7 +68,7 @@ impl<Db: InboxDatabase> Breakers<Db> {
         }
     }
 
-    /// Returns `true` if the job may run. If not, it is [held](Status::Held).
+    /// Returns `true` if the job may run. If not, it is [deferred](JobState::Deferred).
     pub(crate) fn admit(&self, job: &mut Job<Db>) -> bool {
         let was_probe = std::mem::take(&mut job.is_probe);
         let Some(breaker) = self.of_job(job).filter(|it| !it.is_closed()) else {
@@ -82,8 +83,8 @@ impl<Db: InboxDatabase> Breakers<Db> {
                 Admission::Closed => return true,
                 Admission::HalfOpen => {}
                 Admission::Open(delay) => {
-                    job.status = Status::Held(wait_for_probe(delay, source, facts));
-                    job.history.failing_since.get_or_insert(now);
+                    job.state = JobState::Deferred(wait_for_probe(delay, source, facts));
+                    job.progress.failing_since.get_or_insert(now);
                     return false;
                 }
             }
@@ -135,7 +136,7 @@ impl<Db: InboxDatabase> Breakers<Db> {
     /// Carries out the operators' new requests to close a consumer's breakers. That includes those of its sources, and
     /// ends a transform's hold on them even if the breakers are off.
     pub(crate) fn apply_closings(&self, found: BTreeSet<(String, SystemTime)>) {
-        let mut known = self.closings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.closings.lock();
         for (consumer, _) in found.difference(known.as_ref().unwrap_or(&found)) {
             for (route, of_source) in &self.sources {
                 let subscribers = route.subscribers.iter();
@@ -182,17 +183,17 @@ impl<Db: InboxDatabase> Breakers<Db> {
     }
 }
 
-/// Returns `true` if the breaker counts this job's failure, and may hold the job.
+/// Returns `true` if the breaker counts this job's failure, and may defer the job.
 ///
-/// Only a broker or the database is sure to keep a held message. If others have succeeded since this message began to
+/// Only a broker or the database is sure to keep a deferred message. If others have succeeded since this message began to
 /// fail, the cause is the message and not the deploy.
 fn is_guarded<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker) -> bool {
     let is_among_good = |since| breaker.has_succeeded_since(since);
     // A row is transformed again only after it was released.
     let must_be_released = awaits_transform(job) && job.row().is_some();
-    job.receipt.is_from_broker()
+    job.origin().is_durable()
         && !must_be_released
-        && !job.history.failing_since.is_some_and(is_among_good)
+        && !job.progress.failing_since.is_some_and(is_among_good)
 }
 
 fn transform_error<Db: InboxDatabase>(job: &Job<Db>) -> Option<&TransformError> {
@@ -207,7 +208,7 @@ fn awaits_transform<Db: InboxDatabase>(job: &Job<Db>) -> bool {
 }
 
 fn kind_of_probe<Db: InboxDatabase>(job: &Job<Db>) -> Probe {
-    job.receipt
+    job.origin()
         .waited()
         .map_or(Probe::New, |_| Probe::Returning)
 }
@@ -236,11 +237,11 @@ fn is_permanent_failure<Db: InboxDatabase>(
         // A message counts once, however often it comes back.
         Err(Cause::Postponed(fault)) => {
             let earlier_tries = job
-                .receipt
-                .earlier_deliveries
-                .saturating_add(job.history.uncounted_tries);
+                .origin()
+                .earlier_deliveries()
+                .saturating_add(job.progress.uncounted_tries);
             fault == Fault::Schema
-                && job.receipt.waited().is_none()
+                && job.origin().waited().is_none()
                 && earlier_tries < PERSISTENT_AFTER
         }
         _ => false,
@@ -285,14 +286,14 @@ fn record_failed_probe<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker) {
         warn,
         consumer(job),
         consumer = consumer(job),
-        failure = job.history.last_error.as_ref().map(FailureText::masked),
+        failure = job.progress.last_error.as_ref().map(FailureText::masked),
         "the probe failed; no attempt is counted"
     );
 }
 
 /// Shows the job's error in the alert of its open breaker.
 fn explain<Db: InboxDatabase>(job: &Job<Db>, breaker: &Breaker) {
-    if let Some(error) = &job.history.last_error {
+    if let Some(error) = &job.progress.last_error {
         breaker.explain(error.as_str());
     }
 }
@@ -307,7 +308,7 @@ mod tests {
 
     #[test]
     #[rustfmt::skip]
-    fn a_held_job_waits_in_memory_unless_it_is_in_the_way() {
+    fn a_deferred_job_waits_in_memory_unless_it_is_in_the_way() {
         let secs = Duration::from_secs;
         let source = &Capabilities::new().settle_window(secs(60));
         let row = DeliveryFacts { is_row: true, ..DeliveryFacts::default() };

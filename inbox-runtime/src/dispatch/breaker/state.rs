@@ -1,9 +1,11 @@
 //! The state of one circuit breaker. It knows nothing about jobs.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::observe::Counters;
 use crate::settings::CircuitBreaker;
@@ -63,7 +65,7 @@ impl Breaker {
     }
 
     pub(super) fn admit(&self, probe: Probe, now: Instant) -> Admission {
-        let Some(open) = &mut *self.lock() else {
+        let Some(open) = &mut *self.open.lock() else {
             return Admission::Closed;
         };
         let next = &mut open.next_probe[probe as usize];
@@ -76,7 +78,7 @@ impl Breaker {
 
     /// Returns `true` if this failure opened the breaker.
     pub(super) fn on_failure(&self, now: Instant) -> bool {
-        let (settings, mut open) = (self.settings, self.lock());
+        let (settings, mut open) = (self.settings, self.open.lock());
         let failures = self.failures.load(Relaxed).saturating_add(1);
         self.failures.store(failures, Relaxed);
         let opens = open.is_none() && failures >= settings.failure_threshold;
@@ -104,7 +106,7 @@ impl Breaker {
 
     /// Forgets the failures so far. Returns `true` if the breaker was open.
     pub(super) fn close(&self) -> bool {
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         self.failures.store(0, Relaxed);
         let closes = open.take().is_some();
         if closes {
@@ -115,14 +117,14 @@ impl Breaker {
 
     /// Admits the next probe immediately, because this one showed nothing about the handler.
     pub(super) fn on_inconclusive(&self, probe: Probe, now: Instant) {
-        if let Some(open) = &mut *self.lock() {
+        if let Some(open) = &mut *self.open.lock() {
             open.next_probe[probe as usize] = now;
         }
     }
 
     /// Returns how long a failed probe is parked: a quarter of the time for which the breaker has been open.
     pub(super) fn probe_delay(&self, now: Instant) -> Duration {
-        self.lock().as_ref().map_or(Duration::ZERO, |open| {
+        self.open.lock().as_ref().map_or(Duration::ZERO, |open| {
             let quarter = now.saturating_duration_since(open.since) / 4;
             quarter.min(MAX_PROBE_DELAY).max(open.interval)
         })
@@ -135,10 +137,6 @@ impl Breaker {
     fn nanoseconds(&self, time: Instant) -> u64 {
         let since = time.saturating_duration_since(self.created_at);
         since.as_nanos().try_into().unwrap_or(u64::MAX)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

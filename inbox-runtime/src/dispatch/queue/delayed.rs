@@ -1,4 +1,4 @@
-//! Holds items until they are due or the shutdown begins, then submits them again.
+//! Keeps items until they are due or the shutdown begins, then submits them again.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::{Ordered, Queue, Taken};
 
@@ -27,7 +29,7 @@ impl<Id: Clone + Eq + Hash, T: Ordered> InFlight<Id, T> {
         id: Id,
         item: Taken<T>,
     ) -> Option<(Taken<T>, InFlightGuard<Id, T>)> {
-        match self.lock().entry(id.clone()) {
+        match self.copies.lock().entry(id.clone()) {
             Entry::Occupied(mut copies) => {
                 copies.get_mut().push(item.release());
                 None
@@ -39,10 +41,6 @@ impl<Id: Clone + Eq + Hash, T: Ordered> InFlight<Id, T> {
             }
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Id, Vec<T>>> {
-        self.copies.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Keeps an identity in flight until it is dropped.
@@ -53,7 +51,7 @@ pub(crate) struct InFlightGuard<Id: Clone + Eq + Hash, T: Ordered> {
 
 impl<Id: Clone + Eq + Hash, T: Ordered> Drop for InFlightGuard<Id, T> {
     fn drop(&mut self) {
-        let copies = self.in_flight.lock().remove(&self.id);
+        let copies = self.in_flight.copies.lock().remove(&self.id);
         for copy in copies.unwrap_or_default() {
             self.in_flight.queue.push(copy);
         }

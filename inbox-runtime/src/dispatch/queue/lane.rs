@@ -4,8 +4,8 @@
 //! list of its first item, and its other items wait behind that one.
 //!
 //! The items of a key are sorted by their arrival, so one that returns to the lane gets its old place. While it is
-//! away, it can *hold* the key, which keeps the others from starting. Items from the database are older than any
-//! delivery, so they go first, and pass a hold.
+//! away, it can *reserve* the key, which keeps the others from starting. Items from the database are older than any
+//! delivery, so they go first, and pass a reservation.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hasher as _};
@@ -85,7 +85,7 @@ struct Keyed<T> {
     waiting: VecDeque<T>,
     /// The worker that has taken items, and how many.
     owner: Option<(usize, usize)>,
-    holds: usize,
+    reservations: usize,
 }
 
 /// The list in which a key waits for a worker.
@@ -99,7 +99,7 @@ impl<T: Ordered> Keyed<T> {
     /// Returns the item that may start next.
     fn first(&self) -> Option<&T> {
         let first = self.waiting.front()?;
-        (self.holds == 0 || first.arrived_at().is_none()).then_some(first)
+        (self.reservations == 0 || first.arrived_at().is_none()).then_some(first)
     }
 
     fn listing(&self) -> Option<Listing> {
@@ -184,7 +184,7 @@ impl<T: Ordered> Lane<T> {
         }
         self.by_key.retain(|_, keyed| {
             drained.extend(keyed.waiting.drain(..));
-            keyed.owner.is_some() || keyed.holds > 0
+            keyed.owner.is_some() || keyed.reservations > 0
         });
         self.owned.iter_mut().for_each(VecDeque::clear);
         self.len = 0;
@@ -210,12 +210,12 @@ impl<T: Ordered> Lane<T> {
         let keyed = self.by_key.entry(key).or_insert_with(|| Keyed {
             waiting: VecDeque::new(),
             owner: None,
-            holds: 0,
+            reservations: 0,
         });
         let before = keyed.listing();
         change(keyed);
         let after = keyed.listing();
-        if keyed.waiting.is_empty() && keyed.owner.is_none() && keyed.holds == 0 {
+        if keyed.waiting.is_empty() && keyed.owner.is_none() && keyed.reservations == 0 {
             self.by_key.remove(&key);
         }
         match before {
@@ -293,17 +293,17 @@ impl<T: Ordered> Lane<T> {
         })
     }
 
-    pub(super) fn hold(&mut self, key: OrderingKey) {
-        self.change(key, End::Back, |keyed| keyed.holds += 1);
+    pub(super) fn reserve(&mut self, key: OrderingKey) {
+        self.change(key, End::Back, |keyed| keyed.reservations += 1);
     }
 
-    /// Ends one hold. If the key became ready, returns which workers can take it.
-    pub(super) fn end_hold(&mut self, key: OrderingKey) -> Option<WorkerKind> {
-        self.change(key, End::Back, |keyed| keyed.holds -= 1)
+    /// Ends one reservation. If the key became ready, returns which workers can take it.
+    pub(super) fn end_reservation(&mut self, key: OrderingKey) -> Option<WorkerKind> {
+        self.change(key, End::Back, |keyed| keyed.reservations -= 1)
     }
 
-    /// Removes up to `limit` items that wait behind a hold, until one does not `fit`. Each of them holds the key too.
-    pub(super) fn take_held(
+    /// Removes up to `limit` items that wait for a reserved key, until one does not `fit`. Each of them reserves it too.
+    pub(super) fn take_followers(
         &mut self,
         key: OrderingKey,
         limit: usize,
@@ -311,7 +311,7 @@ impl<T: Ordered> Lane<T> {
     ) -> Vec<T> {
         let Some(Keyed {
             waiting,
-            holds: holds @ 1..,
+            reservations: reservations @ 1..,
             ..
         }) = self.by_key.get_mut(&key)
         else {
@@ -323,7 +323,7 @@ impl<T: Ordered> Lane<T> {
             .take(limit)
             .take_while(|item| fits(item))
             .count();
-        *holds += count;
+        *reservations += count;
         self.len -= count;
         waiting.drain(first..first + count).collect()
     }

@@ -1,22 +1,22 @@
 //! The work queue. Its lanes share the workers fairly, so that a slow lane does not block the others.
 
 mod delayed;
-mod hold;
 mod in_flight;
 mod lane;
 mod shares;
+mod taken;
 
-use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::delayed::Delayed;
-pub(super) use self::hold::Hold;
 pub(super) use self::in_flight::{InFlight, InFlightGuard};
 pub(crate) use self::lane::{Class, Ordered, OrderingKey, WorkerKind};
 use self::lane::{End, Lane};
 use self::shares::{Shares, Sublane};
+pub(crate) use self::taken::Taken;
 
 /// An unbounded queue. Its producers limit its size.
 pub(crate) struct Queue<T> {
@@ -58,16 +58,16 @@ impl<T: Ordered> Queue<T> {
 
     /// Returns the number of workers of both kinds.
     pub(crate) fn workers(&self) -> usize {
-        self.lock().serves.len()
+        self.state.lock().serves.len()
     }
 
     /// Limits the total number of ordinary workers that serve these lanes.
     pub(crate) fn limit_together(&self, lanes: Vec<usize>, workers: usize) {
-        self.lock().shares[WorkerKind::Ordinary as usize].joint = (lanes, workers);
+        self.state.lock().shares[WorkerKind::Ordinary as usize].joint = (lanes, workers);
     }
 
     pub(crate) fn push(&self, item: T) {
-        let (mut state, lane, kind) = (self.lock(), item.lane(), item.class().kind);
+        let (mut state, lane, kind) = (self.state.lock(), item.lane(), item.class().kind);
         state.lanes[lane].put(item, End::Back);
         let has_room = state.shares[kind as usize].has_room(lane);
         drop(state);
@@ -77,104 +77,14 @@ impl<T: Ordered> Queue<T> {
         self.work_for(kind).notify_last();
     }
 
-    /// Returns an item to its position. To keep the order of several, put the last one back first.
-    pub(crate) fn put_back(&self, taken: Taken<T>) {
-        let (mut state, lane, class) = (self.lock(), taken.lane(), taken.class());
-        // While the key is still owned, so that no other worker gets the item behind it.
-        state.lanes[lane].put(taken.item, End::Front(taken.overtaken));
-        if taken.has_turn {
-            state.shares[class.kind as usize].restore_turn((lane, class));
-        }
-        drop(state);
-        if let Some(mut ownership) = taken.ownership {
-            ownership.then = End::Front(taken.overtaken);
-        }
-        self.work_for(class.kind).notify_last();
-    }
-
-    /// Takes the next available item for a worker that has finished its previous one.
-    pub(crate) fn try_take(self: &Arc<Self>, worker: usize) -> Option<Taken<T>> {
-        let mut state = self.lock();
-        state.assign(worker, self.kind_of(worker));
-        let mut taken = self.take_from_lane(state, worker, None)?;
-        taken.has_turn = true;
-        Some(taken)
-    }
-
-    /// Takes another item from the lane that the worker is serving. With a `tenant`, skips those of others.
-    pub(crate) fn try_take_more(
-        self: &Arc<Self>,
-        worker: usize,
-        tenant: Option<&str>,
-    ) -> Option<Taken<T>> {
-        self.take_from_lane(self.lock(), worker, tenant)
-    }
-
-    fn take_from_lane(
-        self: &Arc<Self>,
-        mut state: MutexGuard<'_, State<T>>,
-        worker: usize,
-        tenant: Option<&str>,
-    ) -> Option<Taken<T>> {
-        let (lane, class) = state.serves[worker]?;
-        let mut take = |class| state.lanes[lane].take(worker, class, tenant);
-        // A group fills up with the other class, so that a few retries do not make a batch linger.
-        let taken = take(class).or_else(|| take(class.other()));
-        let has_more = state.needs_worker(class.kind);
-        drop(state);
-        if has_more {
-            // Notifications do not add up, so each worker wakes the next.
-            self.work_for(class.kind).notify_last();
-        }
-        let (item, overtaken) = taken?;
-        let ownership = item.ordering_key().map(|key| Ownership {
-            queue: Arc::clone(self),
-            lane,
-            key,
-            then: End::Back,
-        });
-        Some(Taken {
-            item,
-            ownership,
-            overtaken,
-            has_turn: false,
-        })
-    }
-
-    /// Waits for the next item. Cancel safe.
-    pub(crate) async fn take(self: &Arc<Self>, worker: usize) -> Taken<T> {
-        loop {
-            if let Some(taken) = self.try_take(worker) {
-                return taken;
-            }
-            self.work_for(self.kind_of(worker)).notified().await;
-        }
-    }
-
-    /// Waits for another item from the worker's lane. Returns `None` as soon as other work needs a worker.
-    pub(crate) async fn take_more(
-        self: &Arc<Self>,
-        worker: usize,
-        tenant: Option<&str>,
-    ) -> Option<Taken<T>> {
-        let kind = self.kind_of(worker);
-        loop {
-            let more_available = self.more_available.notified();
-            let is_needed = self.lock().needs_worker(kind);
-            let taken = self.try_take_more(worker, tenant);
-            if taken.is_some() || is_needed {
-                return taken;
-            }
-            tokio::select! {
-                () = self.work_for(kind).notified() => {}
-                () = more_available => {}
-            }
-        }
-    }
-
     /// Removes all waiting items, even those with an owned key.
     pub(crate) fn try_drain(&self) -> Vec<T> {
-        self.lock().lanes.iter_mut().flat_map(Lane::drain).collect()
+        self.state
+            .lock()
+            .lanes
+            .iter_mut()
+            .flat_map(Lane::drain)
+            .collect()
     }
 
     /// Waits until the queue is not empty, and removes all items. Cancel safe.
@@ -193,7 +103,7 @@ impl<T: Ordered> Queue<T> {
 
     /// Returns one worker's share of a lane's items, including the one that it has taken.
     pub(crate) fn fair_share(&self, lane: usize) -> usize {
-        let state = self.lock();
+        let state = self.state.lock();
         let workers = state.shares[WorkerKind::Ordinary as usize].limit(lane);
         (state.lanes[lane].len() + 1).div_ceil(workers)
     }
@@ -208,10 +118,6 @@ impl<T: Ordered> Queue<T> {
 
     const fn work_for(&self, kind: WorkerKind) -> &Notify {
         &self.work_available[kind as usize]
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -230,64 +136,6 @@ impl<T: Ordered> State<T> {
     fn needs_worker(&self, kind: WorkerKind) -> bool {
         let is_ready = |&(lane, class): &Sublane| self.lanes[lane].has_ready(class);
         self.shares[kind as usize].pick(is_ready).is_some()
-    }
-}
-
-/// An item that a worker has taken. While it lives, no other worker gets an item with its ordering key.
-pub(crate) struct Taken<T: Ordered> {
-    item: T,
-    ownership: Option<Ownership<T>>,
-    /// If it were put back ahead of the entries that it overtook, its tenant could starve the others.
-    overtaken: usize,
-    /// Whether taking it used up a turn. A worker that looks ahead puts retries back, and they would lose every turn.
-    has_turn: bool,
-}
-
-impl<T: Ordered> Taken<T> {
-    /// Wraps an item that did not come from the queue, and so owns no key.
-    pub(crate) const fn unowned(item: T) -> Self {
-        Self {
-            item,
-            ownership: None,
-            overtaken: 0,
-            has_turn: false,
-        }
-    }
-
-    /// Unwraps the item, and lets other items with its ordering key proceed.
-    pub(crate) fn release(self) -> T {
-        self.item
-    }
-}
-
-impl<T: Ordered> Deref for Taken<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.item
-    }
-}
-
-impl<T: Ordered> DerefMut for Taken<T> {
-    fn deref_mut(&mut self) -> &mut T {
-        &mut self.item
-    }
-}
-
-struct Ownership<T: Ordered> {
-    queue: Arc<Queue<T>>,
-    lane: usize,
-    key: OrderingKey,
-    /// The end of the ready list that the key joins when it is released.
-    then: End,
-}
-
-impl<T: Ordered> Drop for Ownership<T> {
-    fn drop(&mut self) {
-        let ready_for = self.queue.lock().lanes[self.lane].release(self.key, self.then);
-        if let Some(kind) = ready_for {
-            self.queue.work_for(kind).notify_last();
-        }
     }
 }
 
@@ -348,34 +196,34 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_keeps_later_deliveries_waiting_but_neither_rows_nor_other_keys() {
+    fn a_reserved_key_keeps_later_deliveries_waiting_but_neither_rows_nor_other_keys() {
         let queue = Queue::new(1, &[1], &[1]);
         for item in ["a1", "a2", "b1"] {
             queue.push(item);
         }
-        let hold = queue.try_take(0).unwrap().hold_key();
+        let first = queue.try_take(0).unwrap().leave_worker(true);
         let next = |worker| queue.try_take(worker).map(Taken::release);
         assert_eq!([next(0), next(0)], [Some("b1"), None]);
         queue.push("a0*");
         assert_eq!([next(0), next(1), next(0)], [None, Some("a0*"), None]);
         queue.push("a1!");
-        drop(hold);
+        drop(first);
         assert_eq!([next(0), next(0), next(0)], [Some("a1!"), Some("a2"), None]);
-        assert!(queue.lock().lanes[0].is_empty());
+        assert!(queue.state.lock().lanes[0].is_empty());
     }
 
     #[test]
-    fn followers_that_leave_the_queue_hold_their_key_until_the_last_is_done() {
+    fn followers_that_leave_the_queue_reserve_their_key_until_the_last_is_done() {
         let queue = Queue::new(1, &[1], &[]);
         for item in ["a1", "a2", "a3", "a4!", "a5"] {
             queue.push(item);
         }
-        let hold = queue.try_take(0).unwrap().hold_key().unwrap();
-        let mut followers = hold.take_followers(1, |_| true);
-        followers.extend(hold.take_followers(9, |item| !item.contains('!')));
-        drop(hold);
-        for (expected, (item, _hold)) in ["a2", "a3"].into_iter().zip(followers) {
-            assert_eq!(item, expected);
+        let first = queue.try_take(0).unwrap().leave_worker(true);
+        let mut followers = first.take_followers(1, |_| true);
+        followers.extend(first.take_followers(9, |item| !item.contains('!')));
+        drop(first);
+        for (expected, item) in ["a2", "a3"].into_iter().zip(followers) {
+            assert_eq!(*item, expected);
             assert!(queue.try_take(0).is_none());
         }
         assert_eq!(*queue.try_take(0).unwrap(), "a4!");

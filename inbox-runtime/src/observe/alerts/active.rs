@@ -1,9 +1,10 @@
 //! The active alerts of one inbox, by kind and subject.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::alert::{Alert, AlertKind, Subject};
@@ -64,7 +65,7 @@ impl Alerts {
         detail: impl FnOnce() -> Option<AlertDetail>,
     ) {
         let expires_at = lifetime.map(|time| Instant::now() + time);
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         match detail() {
             Some(detail) => self.insert(&mut entries, kind, detail, expires_at),
             None => _ = entries.remove(&self.key(kind)),
@@ -98,13 +99,14 @@ impl Alerts {
     }
 
     pub(crate) fn is_raised(&self, kind: AlertKind) -> bool {
-        let entries = self.lock();
+        let entries = self.entries.lock();
         entries.get(&self.key(kind)).is_some_and(Entry::is_active)
     }
 
     /// Returns the active alerts of all subjects.
     pub(crate) fn all(&self) -> Vec<Alert> {
-        self.lock()
+        self.entries
+            .lock()
             .iter()
             .filter(|(_, entry)| entry.is_active())
             .map(|((kind, subject), entry)| {
@@ -141,10 +143,6 @@ impl Alerts {
     fn key(&self, kind: AlertKind) -> (AlertKind, Arc<Subject>) {
         (kind, Arc::clone(&self.subject))
     }
-
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[cfg(test)]
@@ -168,6 +166,7 @@ mod tests {
         assert_eq!(details(), ["first", "other subject", "other kind"]);
 
         billing
+            .entries
             .lock()
             .values_mut()
             .for_each(|entry| entry.since = UNIX_EPOCH);

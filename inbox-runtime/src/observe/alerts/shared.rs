@@ -2,8 +2,9 @@
 //!
 //! They are kept apart from its own, which it reports. Two processes would otherwise keep each other's alerts alive.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
 
 use super::alert::{Alert, AlertKind, Subject};
 use super::detail::AlertDetail;
@@ -14,17 +15,16 @@ pub(crate) struct SharedAlerts(Mutex<Option<(Vec<Alert>, Instant)>>);
 
 impl SharedAlerts {
     pub(crate) fn replace(&self, alerts: Vec<Alert>, lifetime: Duration) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some((alerts, Instant::now() + lifetime));
+        *self.0.lock() = Some((alerts, Instant::now() + lifetime));
     }
 
     pub(crate) fn clear(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.lock() = None;
     }
 
     /// Adds them to the process's `own` alerts, which take precedence because they quote their errors.
     pub(crate) fn add_to(&self, mut own: Vec<Alert>) -> Vec<Alert> {
-        let shared = match &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        let shared = match &*self.0.lock() {
             Some((alerts, stale_at)) if Instant::now() < *stale_at => alerts.clone(),
             Some(_) => vec![stale_verdict(None)],
             None => return own,

@@ -1,8 +1,9 @@
 //! Instruments on the delivery path are registered once at startup. Periodic gauges are looked up by name.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::catalog::{self as m, CONSUMER, SOURCE, SYSTEM, TABLE};
@@ -129,12 +130,11 @@ impl SourceMeters {
 
     /// Starts tracking a prefetch semaphore. All of its permits must be available.
     pub(crate) fn follow(&self, slots: &Arc<Semaphore>) {
-        *self.prefetch.lock().unwrap_or_else(PoisonError::into_inner) =
-            (Arc::downgrade(slots), slots.available_permits());
+        *self.prefetch.lock() = (Arc::downgrade(slots), slots.available_permits());
     }
 
     pub(crate) fn unsettled(&self) -> usize {
-        let (slots, size) = &*self.prefetch.lock().unwrap_or_else(PoisonError::into_inner);
+        let (slots, size) = &*self.prefetch.lock();
         slots
             .upgrade()
             .map_or(0, |slots| size - slots.available_permits())

@@ -6,5 +6,5 @@
 mod requests;
 mod waits;
 
-pub(super) use requests::{hold, send};
+pub(super) use requests::{send, throttle};
 pub(super) use waits::{Waits, has_waited};

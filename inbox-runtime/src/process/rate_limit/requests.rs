@@ -40,15 +40,15 @@ pub(in crate::process) async fn send<Db: InboxDatabase>(
     }
 }
 
-/// Holds back the limit named `limit` in all processes. If that fails, the service's next refusal tries again.
-pub(in crate::process) async fn hold<Db: InboxDatabase>(
+/// Throttles the limit named `limit` in all processes. If that fails, the service's next refusal tries again.
+pub(in crate::process) async fn throttle<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     consumer: &'static str,
     limit: &str,
     time: Duration,
 ) {
     if let Ok(limit) = conn.cx.rate_limits.get(limit) {
-        let request = LimitRequest::Hold(consumer, time.min(HandlerError::MAX_DELAY));
+        let request = LimitRequest::Throttle(consumer, time.min(HandlerError::MAX_DELAY));
         let _ = send(conn, limit, request).await;
     }
 }
@@ -84,7 +84,7 @@ async fn decide<Db: InboxDatabase>(
     let requests = || requests.iter().map(|(request, _)| request).enumerate();
     let steps = Vec::from_iter(requests().filter_map(|(number, request)| match request {
         LimitRequest::Take(_, step) => Some((number, step.as_ref()?)),
-        LimitRequest::Hold(..) => None,
+        LimitRequest::Throttle(..) => None,
     }));
     let without_call = session.steps_without_call(&steps, lease).await?;
     let mut rows = session.rate_limits();
@@ -94,8 +94,8 @@ async fn decide<Db: InboxDatabase>(
     let replies = Vec::from_iter(requests().map(|(number, request)| match request {
         LimitRequest::Take(..) if without_call.contains(&number) => None,
         LimitRequest::Take(request, _) => Some((permits.take(limit.interval, *request), now)),
-        LimitRequest::Hold(consumer, time) => {
-            permits.hold(consumer, *time);
+        LimitRequest::Throttle(consumer, time) => {
+            permits.throttle(consumer, *time);
             None
         }
     }));

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::context::RateLimit;
-use crate::db::{MAX_PATIENCE, PermitRequest};
-use crate::process::message::{LeasedRow, Message};
+use crate::db::{LeasedRow, MAX_PATIENCE, PermitRequest};
+use crate::process::message::Message;
 
 /// For each of its handler's workers, a new message may wait this long in memory. Parking it would take about as long,
 /// so a limit never slows down its consumer's queue much more than parking does.
@@ -17,7 +17,7 @@ const PATIENCE_AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// messages would have to pass through the whole queue in turn.
 pub(in crate::process) fn has_waited(message: &Message<'_>) -> bool {
     let was_behind = |row: &LeasedRow| row.kind.ordering_key().is_some() && row.age > MAX_PATIENCE;
-    message.uncounted_try() > 1 || message.row.is_some_and(was_behind)
+    message.uncounted_try() > 1 || message.origin.row().is_some_and(was_behind)
 }
 
 /// The steps of one attempt that have a ticket, and what ending the attempt would cost.

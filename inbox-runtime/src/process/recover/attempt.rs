@@ -9,6 +9,7 @@ use crate::process::attempts::FailedAttempt;
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
+use crate::process::order::Order;
 use crate::process::outcome::{Cause, Outcome, Retry};
 use crate::process::report::{guarded, statement};
 
@@ -26,18 +27,19 @@ pub(super) async fn count<Db: InboxDatabase>(
     let mut session = conn.open_transaction().await?;
     if let Some(row) = message.stored_row() {
         let mut rows = session.messages();
-        match row.kind.ordering_key().filter(|_| message.history.is_early) {
+        let has_left = matches!(message.progress.order, Order::Left);
+        match row.kind.ordering_key().filter(|_| has_left) {
             Some(key) => guarded(rows.leave_key(&row.consumer, row.lease, key)).await?,
-            None => guarded(rows.hold(row.lease)).await?,
+            None => guarded(rows.lock_leased(row.lease)).await?,
         }
     }
-    let recording = session.record_failure(key, failure, message.history.has_open_start);
+    let recording = session.record_failure(key, failure, message.progress.has_open_start);
     let attempts = statement(COUNTING, recording).await?;
-    let since_first = statement(COUNTING, session.failing_for(key)).await?;
+    let since_first = statement(COUNTING, session.attempts().failing_for(key)).await?;
     conn.commit(session).await?;
-    message.history.failing_since = Instant::now().checked_sub(since_first);
-    message.history.has_counts = true;
-    message.history.has_open_start = false;
+    message.progress.failing_since = Instant::now().checked_sub(since_first);
+    message.progress.has_counts = true;
+    message.progress.has_open_start = false;
 
     handler.counters.count_failure(attempts, retry_after);
     log_limited!(
@@ -53,9 +55,10 @@ pub(super) async fn count<Db: InboxDatabase>(
         "the handler failed"
     );
     // Between two calls of `process`, a message has no age, so no alert may cover it.
-    let is_overdue = since_first >= conn.cx.settings.behind_threshold && retry_after.is_none();
-    if is_overdue && handler.counters.alarm.try_acquire() {
-        tracing::error!(
+    if since_first >= conn.cx.settings.behind_threshold && retry_after.is_none() {
+        log_limited!(
+            error,
+            handler.spec.name,
             consumer = %handler.consumer,
             message_id = member.id.as_str(),
             tenant = member.id.tenant(),

@@ -16,6 +16,7 @@ use crate::process::failure::{Failure, FailureKind};
 use crate::process::group::Group;
 use crate::process::handler::Registered;
 use crate::process::message::Message;
+use crate::process::order::Order;
 use crate::process::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::process::rate_limit;
 use crate::wording::place;
@@ -32,7 +33,7 @@ pub(super) async fn failed<Db: InboxDatabase>(
     tracing::debug!(failure = failure.text.masked(), "rolled back");
     in_doubt::raise(group);
     if let FailureKind::Throttled(limit, time) = failure.kind {
-        rate_limit::hold(conn, group.handler.spec.consumer, limit, time).await;
+        rate_limit::throttle(conn, group.handler.spec.consumer, limit, time).await;
     }
     let session = match conn.try_session().await {
         Err(_) if !group.is_single() => conn.session().await?,
@@ -46,10 +47,12 @@ pub(super) async fn failed<Db: InboxDatabase>(
         }
         _ if !group.is_single() => Err(split(group, failure)),
         // A copy was processed meanwhile, so the next claim finds a duplicate. A rerun sees the earlier run's claim.
-        FoundClaim::Foreign if group.members[0].message.rerun.is_none() => Err(Retry::ALONE),
+        FoundClaim::Foreign if group.members[0].message.origin.rerun().is_none() => {
+            Err(Retry::ALONE)
+        }
         _ => {
             let action = decide(facts(group, failure));
-            group.members[0].message.history.last_error = Some(failure.text.clone());
+            group.members[0].message.progress.last_error = Some(failure.text.clone());
             match excuse(action) {
                 Some(retry) => Err(retry),
                 None => apply(conn, group, action, &failure.text).await,
@@ -92,9 +95,9 @@ fn facts<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> Facts {
     let message = group.first_message();
     Facts {
         kind: failure.kind,
-        cause: failure.cause_on(message.history.needs_fresh_session),
+        cause: failure.cause_on(message.progress.needs_fresh_session),
         is_lasting: failure.is_lasting || message.uncounted_try() >= backoff::PERSISTENT_AFTER,
-        has_conflict_runs_left: message.history.conflicts + 1
+        has_conflict_runs_left: message.progress.conflicts + 1
             < group.handler.retry.max_conflict_runs,
     }
 }
@@ -111,7 +114,7 @@ async fn apply<Db: InboxDatabase>(
     match action {
         Action::Retry(Fault::StaleSession) => {
             tracing::debug!(failure = masked(text), "trying again on a fresh session");
-            member.message.history.needs_fresh_session = true;
+            member.message.progress.needs_fresh_session = true;
             Err(Retry::ALONE)
         }
         Action::Retry(fault) => Err(retry(handler, message, fault, text)),
@@ -128,7 +131,7 @@ async fn apply<Db: InboxDatabase>(
             dead_letter::failed(conn, handler, member, reason, failure).await
         }
         Action::LetPass(delay) => {
-            member.message.history.is_early = true;
+            member.message.progress.order = Order::Left;
             attempt::count(conn, handler, member, failure, Some(delay), false).await
         }
         Action::CountAttempt {

@@ -47,7 +47,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
         reason: DeadLetterReason,
     ) -> Self {
         // The message of a rerun was processed, so there is no failure to compensate.
-        let applies = member.message.rerun.is_none()
+        let applies = member.message.origin.rerun().is_none()
             && matches!(
                 reason,
                 DeadLetterReason::Rejected | DeadLetterReason::AttemptsExhausted

@@ -52,7 +52,7 @@ pub(super) async fn unknown_commit<Db: InboxDatabase>(
 /// partly committed message would be skipped as a duplicate.
 pub(super) fn raise<Db: InboxDatabase>(group: &mut Group<'_, Db>) {
     for member in &mut group.members {
-        member.message.history.in_doubt = member.won().map(|won| won.mark);
+        member.message.progress.in_doubt = member.won().map(|won| won.mark);
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) async fn resolve<Db: InboxDatabase>(
 ) -> Result<FoundClaim, Retry> {
     let handler = group.handler;
     let marked = group.members.iter().find_map(|member| {
-        let mark = member.message.history.in_doubt?;
+        let mark = member.message.progress.in_doubt?;
         Some((member.key(handler), mark))
     });
     let found = match marked {
@@ -74,7 +74,7 @@ pub(super) async fn resolve<Db: InboxDatabase>(
     conn.keep(session);
     if found != FoundClaim::Ours {
         for member in &mut group.members {
-            member.message.history.in_doubt = None;
+            member.message.progress.in_doubt = None;
         }
     }
     Ok(found)
@@ -87,12 +87,12 @@ pub(super) async fn report_committed<Db: InboxDatabase>(
     failure: &FailureText,
 ) -> Finished {
     for member in &mut group.members {
-        if member.message.history.in_doubt.is_none() {
+        if member.message.progress.in_doubt.is_none() {
             member.leave(Retry::ALONE);
             continue;
         }
         match dead_letter::handler_committed(conn, member, failure).await {
-            Ok(_) => member.message.history.in_doubt = None,
+            Ok(_) => member.message.progress.in_doubt = None,
             Err(retry) => member.leave(retry),
         }
     }

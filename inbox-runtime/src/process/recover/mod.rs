@@ -3,20 +3,21 @@
 //! `policy.rs` decides, and the other files act.
 
 mod attempt;
-mod behind;
+mod copies;
 mod dead_letter;
 mod failed;
 mod hook;
 mod in_doubt;
+mod letter;
 mod park;
 mod policy;
 mod reclaim;
 
 use futures_util::FutureExt as _;
 
-pub(crate) use self::dead_letter::{
-    Invalid, LATE, dead_letter_invalid, dead_letter_late, finish_copy, log_dead_letter,
-};
+pub(crate) use self::copies::finish_unstored;
+pub(crate) use self::dead_letter::dead_letter_invalid;
+pub(crate) use self::letter::log_dead_letter;
 pub(crate) use self::park::{park, park_unidentified, route_row};
 pub(crate) use self::policy::{Action, Excuse};
 use super::connection::Connection;
@@ -39,7 +40,7 @@ pub(super) async fn recover<Db: InboxDatabase>(
         Abort::Blocked(why, session) => blocked(conn, group, why, *session, excuse).await,
         Abort::Collision(taken_by) => {
             let member = &group.members[0];
-            dead_letter::collision(conn, &member.message, member.id.stored(), taken_by).await
+            copies::collision(conn, &member.message, member.id.stored(), taken_by).await
         }
     }
 }
@@ -55,7 +56,7 @@ async fn blocked<Db: InboxDatabase>(
     let (handler, member) = group.first();
     let excused = match &why {
         Blocked::Undecodable(text) => {
-            member.message.history.last_error = Some(text.clone());
+            member.message.progress.last_error = Some(text.clone());
             excuse(Action::DeadLetter(DeadLetterReason::Undecodable))
         }
         Blocked::Exhausted => excuse(Action::DeadLetter(DeadLetterReason::AttemptsExhausted)),
@@ -70,15 +71,15 @@ async fn blocked<Db: InboxDatabase>(
         Blocked::Late => {
             conn.roll_back(session).await;
             let session = reclaim::reclaim(conn, handler, member).await?;
-            dead_letter::late(conn, handler, member, session).await
+            copies::late(conn, handler, member, session).await
         }
         Blocked::Behind(head) => {
             conn.roll_back(session).await;
-            behind::wait(conn, handler, member, head).await
+            park::behind(conn, handler, member, head).await
         }
-        Blocked::DeadLetter => dead_letter::blocked(conn, handler, member, session).await,
+        Blocked::DeadLetter => copies::blocked(conn, handler, member, session).await,
         Blocked::Exhausted => dead_letter::exhausted(conn, handler, member, session).await,
-        Blocked::Parked => dead_letter::parked_already(conn, handler, member, session).await,
+        Blocked::Parked => copies::parked_already(conn, handler, member, session).await,
         Blocked::Undecodable(text) => {
             dead_letter::undecodable(conn, handler, member, session, &text).await
         }
@@ -90,7 +91,7 @@ pub(super) async fn resume<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
 ) -> Option<Outcome> {
-    group.members[0].message.history.in_doubt?;
+    group.members[0].message.progress.in_doubt?;
     let resolving = async {
         let failure = FailureText::new("This happened in an earlier run, which failed.");
         let session = conn.session().await?;

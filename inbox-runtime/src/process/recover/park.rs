@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use inbox_core::MessageId;
 
-use super::dead_letter;
+use super::copies;
 use super::reclaim::{commit_without_claim, reclaim};
-use crate::db::{Delay, InboxDatabase, Recipients, WaitingMessage};
-use crate::observe::HeldMessage;
+use crate::db::{Delay, Head, InboxDatabase, LeasedRow, Recipients, WaitingMessage};
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
-use crate::process::message::{LeasedRow, Message};
+use crate::process::message::Message;
+use crate::process::order::WATCHED_ROWS;
 use crate::process::outcome::{Finished, Outcome, Retry};
 use crate::process::report::{statement, storing};
 
@@ -20,21 +20,23 @@ const PARKING: &str = "parking the message";
 
 const ROUTING: &str = "routing the message";
 
+/// Parks a message that began to wait `age` ago. With a kept key, its row goes behind the other rows of that key.
 pub(crate) async fn park<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
     message: Message<'_>,
     id: &MessageId,
-    delay: Duration,
+    age: Duration,
+    delay: Delay,
 ) -> Outcome {
     let member = &mut Member::new(message, id);
     let mut session = reclaim(conn, handler, member).await?;
     match member.blocked() {
-        Some(Blocked::Late) => return dead_letter::late(conn, handler, member, session).await,
+        Some(Blocked::Late) => return copies::late(conn, handler, member, session).await,
         Some(Blocked::DeadLetter) => {
-            return dead_letter::blocked(conn, handler, member, session).await;
+            return copies::blocked(conn, handler, member, session).await;
         }
-        Some(_) => return dead_letter::parked_already(conn, handler, member, session).await,
+        Some(_) => return copies::parked_already(conn, handler, member, session).await,
         None => {}
     }
     let waiting = WaitingMessage {
@@ -43,21 +45,31 @@ pub(crate) async fn park<Db: InboxDatabase>(
         content: member.message.content,
     };
     let mut rows = session.messages();
-    let history = &*member.message.history;
-    let age = history
-        .held
-        .as_ref()
-        .map(HeldMessage::age)
-        .unwrap_or_default();
-    let delay = Delay {
-        time: delay,
-        is_requested: history.is_wait_requested(),
-    };
-    let (key, error) = (member.message.kept_key, history.last_error.as_ref());
+    let progress = &*member.message.progress;
+    let (key, error) = (progress.order.kept_key(), progress.last_error.as_ref());
     let parking = rows.park(&waiting, key, age, delay, error);
     storing::<Db, _>(&member.message, PARKING, parking).await?;
     commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)
+}
+
+/// Decides whether a delivery is parked behind the `head` that its claim has found, or waits in memory.
+pub(super) async fn behind<Db: InboxDatabase>(
+    conn: &mut Connection<'_, Db>,
+    handler: &Registered<Db>,
+    member: &mut Member<'_>,
+    head: Head,
+) -> Outcome {
+    let order = &mut member.message.progress.order;
+    let Some(key) = order.kept_key().filter(|_| head != Head::Failed) else {
+        return Err(Retry::BEHIND);
+    };
+    let mut session = conn.open_transaction().await?;
+    let mut rows = session.messages();
+    let reading = rows.unfinished_of(handler.spec.consumer, key, WATCHED_ROWS);
+    let unfinished = statement("reading the ordering key", reading).await?;
+    conn.roll_back(session).await;
+    Err(order.wait_for(head, unfinished))
 }
 
 /// Parks a message that has no id. If it has no handler either, each of `recipients` gets a row.
@@ -75,7 +87,7 @@ pub(crate) async fn park_unidentified<Db: InboxDatabase>(
         message.source,
         message.content,
         delay,
-        message.history.last_error.as_ref(),
+        message.progress.last_error.as_ref(),
     );
     storing::<Db, _>(message, PARKING, parking).await?;
     conn.commit(session).await.and(Ok(Finished::Parked))

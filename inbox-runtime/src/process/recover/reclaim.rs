@@ -3,7 +3,7 @@
 //! This ensures that the message is not also processed, even if other processes are handling copies of it. A rerun
 //! only locks the committed claim, and leaves it unchanged.
 
-use crate::db::{Begin, Claim, ClaimKey, ClaimOutcome, Claims, InboxDatabase, Session};
+use crate::db::{Begin, Claim, ClaimKey, ClaimOutcome, Claims, InboxDatabase, Session, Won};
 use crate::process::connection::Connection;
 use crate::process::group::Member;
 use crate::process::handler::Registered;
@@ -29,8 +29,8 @@ pub(super) async fn reclaim_with<Db: InboxDatabase>(
 ) -> Result<Session<Db>, Retry> {
     let won = try_claim(conn, begin, member.key(handler), &member.message).await?;
     // A copy was processed meanwhile: the next pass skips this one as a duplicate.
-    let (session, result) = won.ok_or(Retry::ALONE)?;
-    member.record_claim(result);
+    let (session, won) = won.ok_or(Retry::ALONE)?;
+    member.record_claim(ClaimOutcome::Won(won));
     Ok(session)
 }
 
@@ -40,22 +40,19 @@ pub(super) async fn try_claim<Db: InboxDatabase>(
     begin: &Begin,
     key: ClaimKey<'_>,
     message: &Message<'_>,
-) -> Result<Option<(Session<Db>, ClaimOutcome)>, Retry> {
+) -> Result<Option<(Session<Db>, Won)>, Retry> {
     let claims = Claims {
         begin,
-        claims: &[Claim::new(key, message.content).for_rerun(message.rerun)],
+        claims: &[Claim::new(key, message.content).for_rerun(message.origin.rerun())],
         fails_on_lock: false,
     };
     let (mut session, mut results) = conn.begin(&claims).await?;
-    if let Some(
-        won @ ClaimOutcome::Won {
-            is_below_watermark, ..
-        },
-    ) = results.pop()
-    {
+    if let Some(ClaimOutcome::Won(won)) = results.pop() {
         // The purge keeps an old claim only while the row is unfinished.
-        if is_below_watermark && let Some(row) = message.own_row() {
-            guarded(session.messages().hold(row.lease)).await?;
+        if won.is_below_watermark
+            && let Some(row) = message.own_row()
+        {
+            guarded(session.messages().lock_leased(row.lease)).await?;
         }
         return Ok(Some((session, won)));
     }

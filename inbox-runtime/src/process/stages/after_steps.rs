@@ -26,7 +26,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
     if let Some(blocked) = group.members[0].blocked() {
         return Err(Abort::Blocked(blocked, Box::new(session)));
     }
-    leases::hold(group, &mut session).await?;
+    leases::lock(group, &mut session).await?;
     leases::record_rerun(group, &mut session).await?;
     Ok(session)
 }

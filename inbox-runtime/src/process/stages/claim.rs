@@ -49,7 +49,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
         return Err(Retry::REQUEUE.into());
     }
     compare_duplicates(conn.cx, group, &mut session).await?;
-    leases::hold(group, &mut session).await?;
+    leases::lock(group, &mut session).await?;
     leases::record_rerun(group, &mut session).await?;
     Ok(session)
 }

@@ -3,7 +3,6 @@
 //! After a crash here, the redelivery's claim shows whether the commit succeeded. An unknown outcome is never acked.
 
 use super::fence::Fence;
-use super::leases;
 use crate::connection::timed_out;
 use crate::db::{CommitOutcome, InboxDatabase, Session};
 use crate::observe::FailPoint;
@@ -32,7 +31,6 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
     match committed.unwrap_or_else(|_| (outcome_of_timeout(&session), None)) {
         (CommitOutcome::Committed, next_claims) => {
             group.reach(conn.cx, FailPoint::AfterCommit);
-            leases::record_done(group);
             conn.cx.record_published(published);
             conn.keep_committed(session, next_claims);
             Ok(Finished::Processed)

@@ -6,7 +6,6 @@
 use inbox_core::__internal::Isolation;
 use smallvec::SmallVec;
 
-use super::leases;
 use crate::context::Context;
 use crate::db::{
     AttemptCounts, ClaimKey, CommitOutcome, CommitRequest, FailureText, InboxDatabase, Lease,
@@ -17,7 +16,7 @@ use crate::process::group::Group;
 
 pub(in crate::process) struct Fence<'a> {
     claims: SmallVec<ClaimKey<'a>, 1>,
-    /// The leases of the stored messages. Marking those as done proves that the leases are still held.
+    /// The leases of the stored messages. Marking those as done proves that the leases were not lost.
     leases: Vec<Lease>,
     isolation: Isolation,
     /// Whether the commit has counted failures to remove.
@@ -30,12 +29,14 @@ pub(in crate::process) fn fence<'a, Db: InboxDatabase>(
     group: &'a Group<'_, Db>,
     session: &Session<Db>,
 ) -> Fence<'a> {
+    let rows = group.claimed().filter_map(|it| it.message.origin.row());
+    let done = rows.filter(|row| group.handler.marks_done(row));
     Fence {
         claims: group
             .claimed()
             .map(|member| member.key(group.handler))
             .collect(),
-        leases: leases::done_rows(group).map(|row| row.lease).collect(),
+        leases: done.map(|row| row.lease).collect(),
         isolation: group.handler.begin.isolation,
         has_counts: group
             .claimed()

@@ -115,7 +115,11 @@ pub(super) fn set_causes<'m, 'a: 'm, Db: InboxDatabase>(
         } else {
             cx.traces.current(&envelope.headers)
         };
-        member.cause(cx, member.message.rerun.unwrap_or_default(), &trace)
+        member.cause(
+            cx,
+            member.message.origin.rerun().unwrap_or_default(),
+            &trace,
+        )
     });
     session.set_causes(&handler.consumer, is_batch, causes);
 }
@@ -159,7 +163,7 @@ pub(super) async fn abort<Db: InboxDatabase>(
 ) -> Abort<Db> {
     let spec = &group.handler.spec;
     match unhandled {
-        Unhandled::Failed(failure) if holds_only_the_claim(group, &failure) => {
+        Unhandled::Failed(failure) if has_only_claimed(group, &failure) => {
             Abort::Blocked(Blocked::Undecodable(failure.text), Box::new(session))
         }
         Unhandled::Failed(mut failure) => {
@@ -201,9 +205,9 @@ pub(super) async fn abort<Db: InboxDatabase>(
 
 /// Returns `true` if decoding failed before any other code could write, so that the transaction can store the dead
 /// letter. A rerun must first undo its change to the claim.
-fn holds_only_the_claim<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> bool {
+fn has_only_claimed<Db: InboxDatabase>(group: &Group<'_, Db>, failure: &Failure) -> bool {
     failure.kind == FailureKind::Undecodable
         && group.is_single()
         && group.handler.hooks.middleware.is_empty()
-        && group.first_message().rerun.is_none()
+        && group.first_message().origin.rerun().is_none()
 }

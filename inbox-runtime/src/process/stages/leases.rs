@@ -3,20 +3,17 @@
 //! A worker records a stored message's result only while it holds the lease. That applies to a success, a counted
 //! failure and a dead letter alike.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use inbox_core::__internal::Isolation;
 
 use crate::db::{Claim, InboxDatabase, Session};
 use crate::process::group::Group;
-use crate::process::message::LeasedRow;
 use crate::process::outcome::Retry;
 use crate::process::report::{guarded, statement};
 
 /// Locks the leased rows instead of renewing them, because a snapshot transaction cannot update a row that was renewed.
 ///
 /// A row below the watermark is locked too, because the purge keeps its claim only while it is unfinished.
-pub(super) async fn hold<Db: InboxDatabase>(
+pub(super) async fn lock<Db: InboxDatabase>(
     group: &Group<'_, Db>,
     session: &mut Session<Db>,
 ) -> Result<(), Retry> {
@@ -32,7 +29,7 @@ pub(super) async fn hold<Db: InboxDatabase>(
         });
     let leases: Vec<_> = rows.map(|row| row.lease).collect();
     for lease in leases {
-        guarded(session.messages().hold(lease)).await?;
+        guarded(session.messages().lock_leased(lease)).await?;
     }
     Ok(())
 }
@@ -47,25 +44,12 @@ pub(super) async fn record_rerun<Db: InboxDatabase>(
     let (Some(row), Some(won)) = (message.rerun_row(), member.won()) else {
         return Ok(());
     };
-    guarded(session.messages().hold(row.lease)).await?;
-    let claim = Claim::new(member.key(group.handler), message.content).for_rerun(message.rerun);
+    guarded(session.messages().lock_leased(row.lease)).await?;
+    let claim =
+        Claim::new(member.key(group.handler), message.content).for_rerun(message.origin.rerun());
     statement(
         "recording the rerun",
         session.record_rerun(&claim, won.mark),
     )
     .await
-}
-
-/// Returns the rows that a transaction marks as done. Serializable transactions would all conflict on the table's
-/// indexes, so they only lock their rows, which the ack then marks.
-pub(super) fn done_rows<'g, Db: InboxDatabase>(
-    group: &'g Group<'_, Db>,
-) -> impl Iterator<Item = &'g LeasedRow> {
-    let marks = group.handler.begin.isolation != Isolation::Serializable;
-    group.stored_rows().filter(move |_| marks)
-}
-
-/// Records after the commit that the ack need not mark these rows.
-pub(super) fn record_done<Db: InboxDatabase>(group: &Group<'_, Db>) {
-    done_rows(group).for_each(|row| row.is_done.store(true, Relaxed));
 }

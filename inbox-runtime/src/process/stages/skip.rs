@@ -88,7 +88,7 @@ fn compare<Db: InboxDatabase>(
         meters.record_duplicate(claim.age, cx.settings.retention.processed);
         // A rerun is recognized by its name. That of a forced collision never has the claim's payload.
         let difference = claim.difference(member.message.content);
-        let difference = difference.filter(|_| member.message.rerun.is_none());
+        let difference = difference.filter(|_| member.message.origin.rerun().is_none());
         if let Some(difference) = member.message.collides(difference) {
             if is_single {
                 return Err(Abort::Collision(TakenBy::Message(difference)));

@@ -29,7 +29,7 @@ pub(super) async fn count<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
 ) -> Result<Start, Retry> {
     let (_, member) = group.first();
-    if !member.message.is_redelivered || member.message.history.has_open_start {
+    if !member.message.origin.is_redelivered() || member.message.progress.has_open_start {
         return Ok(Start::Ordinary);
     }
     write(conn, group, Start::Ordinary).boxed().await
@@ -80,15 +80,15 @@ async fn write<Db: InboxDatabase>(
         .await
         .map_err(|error| {
             // The start may have been recorded anyway, and must be ended so that it is not mistaken for a crash.
-            member.message.history.has_open_start = !Db::is_known_rollback(&error);
+            member.message.progress.has_open_start = !Db::is_known_rollback(&error);
             infrastructure(what, &error)
         })?;
     conn.keep(session);
     if counted.is_none() {
-        member.message.history.has_counts = true;
+        member.message.progress.has_counts = true;
         return Ok(Start::Suspect);
     }
-    member.message.history.has_open_start = true;
+    member.message.progress.has_open_start = true;
     Ok(Start::Ordinary)
 }
 
@@ -100,13 +100,13 @@ pub(in crate::process) async fn end<Db: InboxDatabase>(
 ) {
     let (handler, member) = group.first();
     let outcome = member.outcome(outcome);
-    let history = &mut *member.message.history;
+    let progress = &mut *member.message.progress;
     let is_duplicate = outcome == Ok(Finished::Duplicate);
     // The commit has removed the counts; a dead letter keeps them.
     if matches!(outcome, Ok(Finished::Processed | Finished::DeadLetter(_))) {
-        history.has_open_start = false;
+        progress.has_open_start = false;
     }
-    if !(history.has_open_start || (is_duplicate && history.has_counts)) {
+    if !(progress.has_open_start || (is_duplicate && progress.has_counts)) {
         return;
     }
     // Wait out an outage. The delivery may be revoked meanwhile, and no other process knows about the start.
@@ -117,7 +117,7 @@ pub(in crate::process) async fn end<Db: InboxDatabase>(
         let forgetting = session.forget_start(&conn.cx.begin, member.key(handler), is_duplicate);
         if statement("ending the start", forgetting).await.is_ok() {
             conn.keep(session);
-            member.message.history.has_open_start = false;
+            member.message.progress.has_open_start = false;
             return;
         }
     }

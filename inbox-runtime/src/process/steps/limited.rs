@@ -7,7 +7,7 @@ use inbox_core::HandlerError;
 
 use super::Calls;
 use crate::context::{LimitRequest, RateLimit};
-use crate::db::{InboxDatabase, StepKey, Turn};
+use crate::db::{Grant, InboxDatabase, StepKey};
 use crate::process::failure::Abort;
 use crate::process::outcome::Retry;
 use crate::process::rate_limit;
@@ -56,8 +56,8 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
         let request = LimitRequest::Take(self.waits.request(), step);
         let reply = rate_limit::send(self.conn, limit, request).await?;
         Ok(reply.map(|(turn, now)| match turn {
-            Turn::Permit(wait) => StepStart::CallAt(now + wait),
-            Turn::Ticket(wait) => StepStart::AskAgainAt(now + wait.min(HandlerError::MAX_DELAY)),
+            Grant::Permit(wait) => StepStart::CallAt(now + wait),
+            Grant::Ticket(wait) => StepStart::AskAgainAt(now + wait.min(HandlerError::MAX_DELAY)),
         }))
     }
 }

@@ -13,7 +13,7 @@ pub(crate) enum Overdue<'a> {
     /// In the row with this id.
     Row(i64),
     /// In the process with this name.
-    Held(&'a str, &'a OverdueDelivery),
+    InProcess(&'a str, &'a OverdueDelivery),
 }
 
 impl Facts<'_> {
@@ -27,7 +27,7 @@ impl Facts<'_> {
             .running_rows()
             .filter_map(|it| it.report.consumers.get(consumer));
         let rows = self.rows_of(consumer).iter().map(|(_, age)| age.total);
-        reports.map(|it| it.held.oldest).chain(rows).max()
+        reports.map(|it| it.ages.oldest).chain(rows).max()
     }
 
     /// Returns a consumer's oldest overdue message, with its age and the time at which it had that age.
@@ -38,15 +38,15 @@ impl Facts<'_> {
             .iter()
             .filter(|(_, age)| age.is_overdue(threshold));
         let rows = rows.map(|(id, age)| (Overdue::Row(*id), age.total, self.counts.counted_at));
-        let held = self.running_rows().filter_map(|row| {
-            let held = row.report.consumers.get(consumer)?.held.overdue.as_ref()?;
+        let delivery = self.running_rows().filter_map(|row| {
+            let delivery = row.report.consumers.get(consumer)?.ages.overdue.as_ref()?;
             Some((
-                Overdue::Held(&row.report.process, held),
-                held.age,
+                Overdue::InProcess(&row.report.process, delivery),
+                delivery.age,
                 row.written_at,
             ))
         });
-        rows.chain(held)
+        rows.chain(delivery)
             .min_by_key(|(_, age, at)| at.checked_sub(*age))
     }
 }

@@ -20,11 +20,10 @@ use tracing::Dispatch;
 use tracing::dispatcher::{set_default, with_default};
 
 use super::message::TestOutcome;
-use super::setup::{CONNECTIONS, Setup, runtime};
+use super::setup::{Setup, own_pool, runtime};
 use super::ticks::{schedule_of_message, schedule_of_source};
 use super::tripwire::Tripwire;
 use crate::brokers::memory::MemoryBroker;
-use crate::connection::pool_like;
 use crate::context::Context;
 use crate::db::{DeadLetterReason, Due, InboxDatabase, Received, TestRows};
 use crate::dispatch::Dispatcher;
@@ -80,7 +79,7 @@ impl Drop for ThreadGuard {
 impl<Db: InboxDatabase> Process<Db> {
     pub(super) async fn start(setup: &Setup<'_, Db>, broker: MemoryBroker) -> Self {
         let (tripwire, fault) = (Arc::<Tripwire>::default(), Arc::<StatementFault>::default());
-        let builder = (setup.configure)(Inbox::builder(pool_like(&setup.pool, CONNECTIONS)));
+        let builder = (setup.configure)(Inbox::builder(own_pool(&setup.pool)));
         let real_sources = builder.real_sources();
         let (builder, tables) = builder.for_test(&setup.prefix, &broker, Arc::clone(&fault));
         setup.tables.get_or_init(|| tables);
@@ -302,7 +301,7 @@ impl<Db: InboxDatabase> Process<Db> {
     }
 
     async fn work_on(&self, due: Due) -> Option<Duration> {
-        let (mut time_limit, backlog) = (TimeLimit::new(TIME_LIMIT), &self.dispatcher.backlog);
+        let (mut time_limit, backlog) = (TimeLimit::new(TIME_LIMIT), &self.dispatcher.due);
         let conn = &mut self.connection().await;
         let new_probe = || (self.runtime.spawn(async {}), TimeLimit::new(BLOCKING_LIMIT));
         let mut probe = None;

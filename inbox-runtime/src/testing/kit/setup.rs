@@ -6,15 +6,15 @@ use std::thread;
 use std::time::Duration;
 
 use inbox_core::schema::Tables;
-use sqlx::Pool;
+use sqlx::pool::PoolOptions;
+use sqlx::{Database, Pool};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::builder::InboxBuilder;
-use crate::connection::pool_like;
 use crate::db::{InboxDatabase, TestRows};
 
 /// More than any test needs. Connections are opened on demand.
-pub(super) const CONNECTIONS: u32 = 1000;
+const CONNECTIONS: u32 = 1000;
 
 /// The timeout for dropping the tables. The test may still hold a lock on them.
 const DROP_LIMIT: Duration = Duration::from_secs(5);
@@ -44,6 +44,18 @@ impl<'a, Db: InboxDatabase> Setup<'a, Db> {
     }
 }
 
+/// Returns a large pool with the options of the test's `pool`, including its hooks.
+///
+/// The pools of `#[sqlx::test]` share 20 connections through a parent, on which tests would deadlock. sqlx can neither
+/// copy the hooks alone nor drop the parent, so this replaces it, through a method that sqlx hides.
+pub(super) fn own_pool<Db: Database>(pool: &Pool<Db>) -> Pool<Db> {
+    let address = || Clone::clone(&*pool.connect_options());
+    let sized = |options: PoolOptions<Db>| options.min_connections(0).max_connections(CONNECTIONS);
+    let parent = sized(PoolOptions::new()).connect_lazy_with(address());
+    let options = sized(pool.options().clone()).parent(parent);
+    options.connect_lazy_with(address())
+}
+
 pub(super) fn runtime() -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.unwrap_or_else(|error| panic!("the test inbox's runtime cannot be started: {error}"))
@@ -55,7 +67,7 @@ impl<Db: InboxDatabase> Drop for Setup<'_, Db> {
             return;
         };
         let dropping = async {
-            let pool = pool_like(pool, CONNECTIONS);
+            let pool = own_pool(pool);
             let dropping =
                 async { TestRows::<Db>::drop_tables(&mut *pool.acquire().await?, tables).await };
             let _ = tokio::time::timeout(DROP_LIMIT, dropping).await;

@@ -1,6 +1,6 @@
 //! Records the fail points that a process reaches, and runs an action at one of them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 
 use crate::observe::FailPoint;
 
@@ -19,19 +19,19 @@ struct State {
 impl Tripwire {
     /// Returns the fail points that were reached since the last call.
     pub(super) fn take_points(&self) -> Vec<FailPoint> {
-        std::mem::take(&mut self.lock().reached)
+        std::mem::take(&mut self.0.lock().reached)
     }
 
     /// Skips `points` fail points, and runs `action` on the process's thread at the next one.
     pub(super) fn arm(&self, points: usize, action: impl FnOnce() + Send + 'static) {
-        *self.lock() = State {
+        *self.0.lock() = State {
             reached: Vec::new(),
             armed: Some((points, Box::new(action))),
         };
     }
 
     pub(super) fn reach(&self, point: FailPoint) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let passed = state.reached.len();
         state.reached.push(point);
         let due = state.armed.take_if(|(points, _)| *points == passed);
@@ -39,9 +39,5 @@ impl Tripwire {
         if let Some((_, action)) = due {
             action();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,8 +1,8 @@
 //! The statements in `sql/citus`.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use sqlx::Postgres;
 
 use crate::db::driver::dialect::{list, time_literal};
@@ -54,7 +54,7 @@ impl Citus {
         let class = sqlstate(error).and_then(|code| code.get(..2));
         let is_in_doubt = matches!(class, Some("XX" | "08" | "57"));
         if is_in_doubt {
-            let mut ids = self.unexplained();
+            let mut ids = self.unexplained.lock();
             keys.iter()
                 .for_each(|key| ids.push_front(key.message_id.encoded().to_owned()));
             ids.truncate(MAX_UNEXPLAINED);
@@ -66,16 +66,11 @@ impl Citus {
     pub(in crate::db) fn explain_commit(&self, keys: &[ClaimKey<'_>]) -> Option<String> {
         let [key] = keys else { return None };
         let has_failed = self
-            .unexplained()
+            .unexplained
+            .lock()
             .iter()
             .any(|id| id == key.message_id.encoded());
         has_failed.then(|| self.sql.force_two_phase.text())
-    }
-
-    fn unexplained(&self) -> MutexGuard<'_, VecDeque<String>> {
-        self.unexplained
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a SELECT of the existing claims under these keys of one consumer. It reads only their tenants' shards.

@@ -28,7 +28,7 @@ pub(crate) trait Catalog: Dialect {
     }
 
     /// Returns `true` if the column's type stores all such content unchanged.
-    fn holds(column: &Column, content: Content) -> bool;
+    fn can_store(column: &Column, content: Content) -> bool;
 
     /// Returns a suitable type for the content.
     fn type_for(content: Content) -> String;

@@ -152,7 +152,7 @@ fn missing_privileges(expected: &ExpectedTable<'_>, table: &Table) -> Option<Str
 
 fn wrong_type<Db: Catalog>(column: &Column, content: Content) -> Option<String> {
     let right = Db::type_for(content);
-    if !Db::holds(column, content) {
+    if !Db::can_store(column, content) {
         return Some(format!(
             "of type {}, which would reject, truncate or change some values; make it {right}",
             column.type_name

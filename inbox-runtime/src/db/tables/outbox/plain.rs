@@ -13,7 +13,7 @@ use crate::db::driver::query::Row;
 /// Returns the message in a row, even if it is [malformed](problem).
 pub(in crate::db) fn envelope<Db: Dialect>(
     row: &Row<Db>,
-    payload: Vec<u8>,
+    payload: bytes::Bytes,
 ) -> sqlx::Result<Envelope> {
     let mut envelope = Envelope::new(payload).id(row.text("message_id")?);
     envelope.key = row.optional_text("ordering_key")?;

@@ -111,7 +111,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
                 changed::<Db>(self.conn, update).await?;
                 continue;
             };
-            let update = Query::<Db>::new(update).text(failure.as_str()).uncached();
+            let update = Query::<Db>::new(update).failure(failure).uncached();
             update.execute(self.conn).await?;
         }
         if !round.blocked.is_empty() {
@@ -190,7 +190,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
 }
 
 /// Returns the condition for these rows, unless another relay has already sent them, or their status is unknown.
-/// `record_sent_unblocked` in the SQL files explains the COALESCE.
+/// `unsent_rows` in the SQL files explains the COALESCE.
 pub(in crate::db) fn unsent(rows: Vec<i64>) -> String {
     format!(
         "{} AND COALESCE(status, '') IN ({Pending}, {Scheduled}, {Waiting}, {Dead}, {Resending})",

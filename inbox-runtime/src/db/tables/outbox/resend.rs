@@ -165,7 +165,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
                 self.table,
                 Db::CURRENT_TIME,
             ));
-            let update = update.text(failure.as_str()).uncached();
+            let update = update.failure(failure).uncached();
             update.execute(self.conn).await?;
         }
         Ok(())

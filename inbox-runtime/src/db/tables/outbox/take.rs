@@ -13,7 +13,7 @@ use inbox_core::outbox::TENANT_ID;
 use super::plain;
 use super::poll::OutboxPosition;
 use super::rows::OutboxRows;
-use crate::db::driver::dialect::{Dialect, age, as_micros, has_id, list};
+use crate::db::driver::dialect::{Dialect, as_micros, has_id, list};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::templates::Template;
 use crate::db::tables::position::Position;
@@ -149,8 +149,8 @@ impl OutboxMessage {
     fn read<Db: Dialect>(row: &Row<Db>, kind: OutboxKind) -> sqlx::Result<Self> {
         let mut key = row.optional_text(2)?;
         // A large payload is NULL here, and `read_large_payloads` adds it.
-        let payload = row.optional_bytes(4)?.unwrap_or_default();
-        let envelope = if let Some(document) = row.optional_text(3)? {
+        let payload = row.optional_payload(4)?.unwrap_or_default();
+        let envelope = if let Some(document) = row.headers(3)? {
             Envelope::from_document(&document, payload).map_err(|error| error.to_string())
         } else if let Some(problem) = plain::problem(row)? {
             if !plain::can_block(row)? {
@@ -163,9 +163,9 @@ impl OutboxMessage {
         Ok(Self {
             row: row.integer(0)?,
             destination: row.text(1)?,
-            is_local: row.flag(11)?,
-            tenant: row.optional_text(10)?,
-            caused_by: row.optional_text(12)?,
+            is_local: row.flag(10)?,
+            tenant: row.optional_text(9)?,
+            caused_by: row.optional_text(11)?,
             key,
             envelope,
             kind,
@@ -174,7 +174,7 @@ impl OutboxMessage {
             unroutable_for: row.optional_age(6)?.unwrap_or_default(),
             bytes: row.integer(7)?,
             is_queued: row.optional_bytes(8)?.is_some(),
-            is_ready: row.flag(9)?,
+            is_ready: row.flag(15)?,
         })
     }
 }
@@ -329,11 +329,8 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             except(&from.skipped, 1, IS_LOCAL)
         );
         let select = Query::<Db>::new(format!(
-            "SELECT id, destination, ordering_key, headers, CASE WHEN length(payload) <= {SMALL} THEN payload END, \
-             attempts, {}, length(payload), blocked_key, 1 AS is_ready, tenant, is_local, caused_by, message_id, \
-             message_type, {}, {} FROM {} WHERE {} LIMIT {RESENT_ROWS}",
-            age::<Db>("unroutable_since"),
-            as_micros::<Db>("created_at"),
+            "SELECT {}, 1 AS is_ready, {} FROM {} WHERE {} LIMIT {RESENT_ROWS}",
+            fill(&Db::sql(self.statements).outbox_columns, "", "", 0),
             as_micros::<Db>("resent_at"),
             self.table,
             Resending.oldest_first(&start),
@@ -383,7 +380,7 @@ impl<Db: Dialect> OutboxRows<'_, Db> {
             let is_it = |row: &&Row<Db>| row.integer(0).is_ok_and(|id: i64| id == message.row);
             let payload = rows.iter().find(is_it).ok_or(sqlx::Error::RowNotFound)?;
             if let Ok(envelope) = &mut message.envelope {
-                envelope.payload = payload.bytes(1)?.into();
+                envelope.payload = payload.payload(1)?;
             }
         }
         Ok(())
@@ -400,7 +397,7 @@ fn except(destinations: &[String], first: usize, exempt: &str) -> String {
     format!("AND ({exempt} OR destination NOT IN ({names}))")
 }
 
-/// Fills in the placeholders of `take_pending` or `take_due`.
+/// Fills in the placeholders of `take_pending`, `take_due` or their columns.
 fn fill(select: &Template, since: &str, except: &str, limit: usize) -> String {
     let (small, limit) = (SMALL.to_string(), limit.to_string());
     select.fill(&[

@@ -3,16 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
-use bytes::Bytes;
-use inbox_core::__internal::InvalidDocument;
-
 use super::key::StoredKey;
 use super::kind::RowKind;
 use super::park::Delay;
 use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
 use crate::db::driver::begin::Begin;
-use crate::db::driver::dialect::{Dialect, has_id, id_list, list};
+use crate::db::driver::dialect::{Dialect, has_id, list};
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, Row, one_by_one, run};
 use crate::db::tables::position::Position;
@@ -53,7 +50,7 @@ pub(crate) struct LeaseTerms<'a> {
     pub(crate) finished: &'a [FinishedHead],
     /// Where the last lease ended. New heads are placed after it.
     pub(crate) reached: Position,
-    /// The lease holder's name, for display only.
+    /// The name of the leasing process, for display only.
     pub(crate) worker: &'a str,
     pub(crate) duration: Duration,
     /// Whether to lease retries, replays and reruns, or new messages.
@@ -93,55 +90,63 @@ impl fmt::Display for Nonce {
     }
 }
 
-/// A message leased to one process.
-pub(crate) struct LeasedMessage {
-    pub(crate) lease: Lease,
+/// A row as it was when it was leased.
+pub(crate) struct LeasedRow {
+    pub(crate) consumer: String,
     pub(crate) kind: RowKind,
-    /// The source that first delivered the message.
-    pub(crate) source: String,
-    pub(crate) message_type: Option<String>,
-    pub(crate) caused_by: Option<String>,
-    /// The message, or an error if its stored headers were corrupted.
-    pub(crate) received: Result<Received, InvalidDocument>,
-    pub(crate) payload: Bytes,
+    pub(crate) lease: Lease,
+    /// Whether the row was leased as a retry or a replay.
+    pub(crate) is_retry: bool,
     /// The number of earlier leases that expired. An attempt may have started under each.
     pub(crate) lost_leases: u32,
-    /// The time since it was parked, released or replayed, if it ever was.
+    /// The time since the message was last parked, released or replayed, if it ever was.
     pub(crate) waited: Option<Duration>,
     /// The time since it was written, or since its last deliberate wait ended.
     pub(crate) age: Duration,
+}
+
+/// A leased row with its message.
+pub(crate) struct LeasedMessage {
+    pub(crate) row: LeasedRow,
+    /// The source that first delivered the message.
+    pub(crate) source: String,
+    pub(crate) received: Received,
+    /// Set if its stored headers are corrupted, so that `received` has only its id and its payload.
+    pub(crate) problem: Option<String>,
     /// Its position among the due rows, or an earlier position if the statement does not return the due time.
     pub(crate) position: Position,
 }
 
 impl LeasedMessage {
     /// Reads a row of the `lease` or `select_due` statement.
-    pub(in crate::db) fn read<Db: Dialect>(row: &Row<Db>, nonce: Nonce) -> sqlx::Result<Self> {
-        let (id, payload) = (row.integer(0)?, Bytes::from(row.bytes(3)?));
+    pub(in crate::db) fn read<Db: Dialect>(
+        row: &Row<Db>,
+        terms: &LeaseTerms<'_>,
+        nonce: Nonce,
+    ) -> sqlx::Result<Self> {
+        let (id, kind) = (row.integer(0)?, RowKind::read(row)?);
+        let (mut received, problem) = Received::read(row.headers(2)?, row.payload(3)?);
+        if problem.is_some() {
+            received.original.id = kind.identified().map(|it| it.id().id().to_owned());
+        }
+        let is_routed = !matches!(kind, RowKind::Unrouted(..));
+        received.recorded_type = row.optional_text(4)?.filter(|_| is_routed).map(Box::from);
+        received.caused_by = row.optional_text(5)?.map(Box::from);
         Ok(Self {
-            lease: Lease { row: id, nonce },
-            kind: RowKind::read(row)?,
+            row: LeasedRow {
+                consumer: terms.subscriptions.consumer.clone(),
+                kind,
+                lease: Lease { row: id, nonce },
+                is_retry: terms.is_retry,
+                lost_leases: row.integer(6)?,
+                waited: row.optional_age(7)?,
+                age: row.age(9)?,
+            },
             source: row.text(1)?,
-            received: Received::from_document(&row.text(2)?, payload.clone()),
-            payload,
-            message_type: row.optional_text(4)?,
-            caused_by: row.optional_text(5)?,
-            lost_leases: row.integer(6)?,
-            waited: row.optional_age(7)?,
-            age: row.age(9)?,
+            received,
+            problem: problem.map(|error| format!("{error}; row {id}")),
             position: Position::new(row.optional_as(8)?.unwrap_or(0), id),
         })
-    }
-}
-
-impl fmt::Debug for LeasedMessage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeasedMessage")
-            .field("lease", &self.lease)
-            .field("kind", &self.kind)
-            .field("source", &self.source)
-            .field("received", &self.received)
-            .finish_non_exhaustive()
     }
 }
 
@@ -160,21 +165,18 @@ pub(super) fn is_expired<Db: Dialect>() -> String {
 }
 
 /// Returns the condition for the rows that still have these leases.
-fn are_held(leases: &[Lease]) -> String {
+fn have_leases(leases: &[Lease]) -> String {
     let rows = has_id(leases.iter().map(|lease| lease.row));
-    format!("{rows} AND claim_token IN ({})", token_list(leases))
-}
-
-fn token_list(leases: &[Lease]) -> String {
-    list(leases, |lease| format!("'{lease}'"))
+    let tokens = list(leases, |lease| format!("'{lease}'"));
+    format!("{rows} AND claim_token IN ({tokens})")
 }
 
 /// These methods run in a worker's transaction. If they return `false`, a lease was lost and it must be rolled back.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Locks a row, so that its lease can neither be lost nor renewed until the transaction ends.
-    pub(crate) async fn hold(&mut self, lease: Lease) -> sqlx::Result<bool> {
-        let held = format!("{} {}", are_held(&[lease]), Db::FOR_UPDATE);
-        Ok(!self.ids(&held).await?.is_empty())
+    pub(crate) async fn lock_leased(&mut self, lease: Lease) -> sqlx::Result<bool> {
+        let locking = format!("{} {}", have_leases(&[lease]), Db::FOR_UPDATE);
+        Ok(!self.ids(&locking).await?.is_empty())
     }
 
     /// Sets leased messages to `Done`, `Dead` or `Stopped`.
@@ -183,46 +185,32 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         leases: &[Lease],
         status: MessageStatus,
     ) -> sqlx::Result<bool> {
-        let template = &Db::sql(self.statements).end_lease;
-        let updates = Vec::from_iter(leases.iter().map(|lease| {
-            template.fill(&[
-                ("status", status.as_str()),
-                ("id", &lease.row.to_string()),
-                ("token", &lease.to_string()),
-            ])
-        }));
+        let end = |lease: &Lease| self.ending(status, &have_leases(&[*lease]));
+        let updates = Vec::from_iter(leases.iter().map(end));
         Ok(one_by_one::<Db>(self.conn, updates).await? == leases.len())
+    }
+
+    fn ending(&self, status: MessageStatus, rows: &str) -> String {
+        let values = [("status", status.as_str()), ("rows", rows)];
+        Db::sql(self.statements).end_lease.fill(&values)
     }
 }
 
 /// These methods run on behalf of all workers of a process. Their writes skip locked rows.
 impl<Db: Dialect> StoredRows<'_, Db> {
     /// Returns the rows that still have these leases.
-    pub(crate) async fn still_held(&mut self, leases: &[Lease]) -> sqlx::Result<Vec<i64>> {
-        self.ids(&are_held(leases)).await
+    pub(crate) async fn still_leased(&mut self, leases: &[Lease]) -> sqlx::Result<Vec<i64>> {
+        self.ids(&have_leases(leases)).await
     }
 
     /// Extends leases to `duration` from now.
     pub(crate) async fn renew(&mut self, leases: &[Lease], duration: Duration) -> sqlx::Result<()> {
-        let (ids, duration) = (
-            self.updatable_ids(leases).await?,
-            duration.as_micros().to_string(),
-        );
-        let update = Db::sql(self.statements).renew.fill(&[
-            ("ids", &ids),
-            ("tokens", &token_list(leases)),
-            ("duration", &duration),
-        ]);
-        run::<Db>(self.conn, update).await
-    }
-
-    /// Lists the rows of these leases. If an UPDATE cannot skip locked rows, first locks those that are available.
-    async fn updatable_ids(&mut self, leases: &[Lease]) -> sqlx::Result<String> {
-        if Db::UPDATES_FROM_ITSELF {
-            return Ok(id_list(leases.iter().map(|lease| lease.row)));
-        }
-        let unlocked = format!("{} {}", are_held(leases), Db::SKIP_LOCKED);
-        self.ids(&unlocked).await.map(id_list)
+        let rows = self.unlocked(&have_leases(leases)).await?;
+        let values = [
+            ("rows", &*rows),
+            ("duration", &duration.as_micros().to_string()),
+        ];
+        run::<Db>(self.conn, Db::sql(self.statements).renew.fill(&values)).await
     }
 
     /// Releases leases. The messages are due after `delay`, or return to their original positions if it is `None`.
@@ -252,7 +240,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             }
             None => format!("{released}, {}", old_place::<Db>()),
         };
-        let unlocked = self.unlocked(&are_held(leases)).await?;
+        let unlocked = self.unlocked(&have_leases(leases)).await?;
         let Some(error) = error else {
             return self.update(&changes, &unlocked).await.map(drop);
         };
@@ -260,23 +248,21 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             "UPDATE {} SET {changes}, last_error = $1 WHERE {unlocked}",
             self.table
         ));
-        let update = update.uncached().text(error.as_str());
+        let update = update.uncached().failure(error);
         update.execute(self.conn).await.map(drop)
     }
 
     /// Marks stored messages as done after their claims were committed.
     pub(crate) async fn mark_done(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
-        let ids = self.updatable_ids(leases).await?;
-        let update = Db::sql(self.statements)
-            .mark_done
-            .fill(&[("ids", &ids), ("tokens", &token_list(leases))]);
+        let rows = self.unlocked(&have_leases(leases)).await?;
+        let update = self.ending(MessageStatus::Done, &rows);
         run::<Db>(self.conn, update).await
     }
 
     /// Deletes parked messages that are finished.
     pub(crate) async fn remove(&mut self, leases: &[Lease]) -> sqlx::Result<()> {
         let unlocked = self
-            .ids(&format!("{} {}", are_held(leases), Db::SKIP_LOCKED))
+            .ids(&format!("{} {}", have_leases(leases), Db::SKIP_LOCKED))
             .await?;
         let delete = |id| format!("DELETE FROM {} WHERE {}", self.table, has_id([id]));
         let deletes = Vec::from_iter(unlocked.into_iter().map(delete));

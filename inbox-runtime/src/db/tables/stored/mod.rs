@@ -20,13 +20,15 @@ mod unidentified;
 
 pub(crate) use key::StoredKey;
 pub(crate) use kind::RowKind;
-pub(crate) use lease::{FinishedHead, Lease, LeaseTerms, LeasedMessage, REAPER_BATCH_SIZE};
+pub(crate) use lease::{
+    FinishedHead, Lease, LeaseTerms, LeasedMessage, LeasedRow, REAPER_BATCH_SIZE,
+};
 pub(crate) use message::{Inserted, NewMessage};
 pub(crate) use notify::Notification;
 pub(crate) use oldest::OldestRows;
 pub(crate) use order::FirstRow;
 pub(crate) use park::{Delay, WaitingMessage};
-pub(crate) use receipt::{StoreOutcome, StoredCopy};
+pub(crate) use receipt::StoreOutcome;
 pub(crate) use rows::StoredRows;
 pub(crate) use subscriptions::Subscriptions;
-pub(in crate::db) use unidentified::{CONTENT, IS_REPLAY_OF_LETTER};
+pub(in crate::db) use unidentified::IS_REPLAY_OF_LETTER;

@@ -80,7 +80,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let is_ours = format!("consumer_name = {}", Db::text_literal(consumer));
         let mut known = Vec::from_iter(previous.iter().flat_map(|it| &it.rows).map(|(id, _)| *id));
         known.extend(without_head);
-        let tables = Db::table_names(self.statements);
+        let tables = self.tables;
         let select = select_oldest::<Db>(tables, &is_ours, known, without_head);
         let mut rows = Vec::new();
         for row in all_rows::<Db>(self.conn, select).await? {

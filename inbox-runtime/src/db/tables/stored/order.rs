@@ -107,7 +107,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         ordering_key: Option<&StoredKey>,
     ) -> sqlx::Result<bool> {
         self.lock_order(consumer).await?;
-        if !self.hold(lease).await? {
+        if !self.lock_leased(lease).await? {
             return Ok(false);
         }
         self.remove(&[lease]).await?;
@@ -124,7 +124,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         key: &StoredKey,
     ) -> sqlx::Result<bool> {
         self.lock_order(consumer).await?;
-        if !self.hold(lease).await? {
+        if !self.lock_leased(lease).await? {
             return Ok(false);
         }
         self.update("ordering_key = NULL", &has_id([lease.row]))
@@ -143,8 +143,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         self.ids(&first_unfinished(&consumer, &key, limit)).await
     }
 
-    /// Ends the blocks of heads that were parked for an inline handler. Only a process of format 1 makes those, because
-    /// it takes such a row for a stored one. The reaper then advances their keys.
+    /// Ends the blocks of heads that were parked for an inline handler. Early versions took such a row for a stored one,
+    /// and the rows that they stopped may still exist. The reaper then advances their keys.
     pub(super) async fn unblock_parked(&mut self, first: &[FirstRow]) -> sqlx::Result<()> {
         let stopped = with_status(first, Stopped);
         if !stopped.is_empty() {

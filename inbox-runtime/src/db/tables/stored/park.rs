@@ -9,9 +9,10 @@ use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::values::content::{Content, Difference};
 use crate::db::values::failure_text::FailureText;
 use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Stopped, Waiting};
+use crate::db::values::user_data::ContentColumns;
 
 /// The time until a row's next attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Delay {
     pub(crate) time: Duration,
     /// Whether the handler asked for it, with `postpone` or `retry_after`.
@@ -26,8 +27,14 @@ pub(crate) struct WaitingMessage<'a> {
     pub(crate) content: Content<'a>,
 }
 
+impl<'a> WaitingMessage<'a> {
+    pub(in crate::db) fn columns(&self) -> ContentColumns<'a> {
+        self.content.columns(self.source)
+    }
+}
+
 impl<Db: Storing> StoredRows<'_, Db> {
-    /// Parks a message that was received `age` ago, behind the rows of its `ordering_key`. The transaction must hold
+    /// Parks a message that was received `age` ago, behind the rows of its `ordering_key`. The transaction must have
     /// its claim, and have found no unfinished row with its id.
     pub(crate) async fn park(
         &mut self,
@@ -40,22 +47,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if ordering_key.is_some() {
             self.lock_order(message.key.consumer).await?;
         }
-        message
-            .key
-            .query::<Db>(Db::sql(self.statements).park.text())
-            .text(message.source)
-            .text(message.content.document().as_str())
-            .bytes(&message.content.original.payload)
-            .integer(delay.time.as_micros())
-            .text(message.content.message_type().as_deref())
-            .time(message.key.created_at)
-            .text(error.map(FailureText::as_str))
-            .id(message.content.caused_by)
-            .integer(age.as_micros())
-            .integer(delay.is_requested)
-            .execute(self.conn)
-            .await
-            .map_err(Db::explain_sequence_error)?;
+        self.upsert_parked(message.key, &message.columns(), error, delay, age)
+            .await?;
         let Some(ordering_key) = ordering_key.map(StoredKey::as_str) else {
             return Ok(());
         };
@@ -71,6 +64,27 @@ impl<Db: Storing> StoredRows<'_, Db> {
             .execute(self.conn)
             .await?;
         self.reorder(message.key.consumer, &[ordering_key]).await
+    }
+
+    /// Writes a pending row, or replaces one that has ended. Returns `true` if the server counts a row as affected.
+    pub(in crate::db) async fn upsert_parked(
+        &mut self,
+        key: ClaimKey<'_>,
+        columns: &ContentColumns<'_>,
+        error: Option<&FailureText>,
+        delay: Delay,
+        age: Duration,
+    ) -> sqlx::Result<bool> {
+        let upsert = key
+            .query::<Db>(Db::sql(self.statements).park.text())
+            .content(columns)
+            .time(key.created_at)
+            .failure(error)
+            .integer(delay.time.as_micros())
+            .integer(age.as_micros())
+            .integer(delay.is_requested);
+        let written = upsert.execute(self.conn).await;
+        Ok(written.map_err(Db::explain_sequence_error)? > 0)
     }
 
     /// Compares a message with the unfinished row that has its key. Returns `None` if there is no such row.

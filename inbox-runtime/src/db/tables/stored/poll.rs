@@ -52,7 +52,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         from: Position,
     ) -> sqlx::Result<Poll> {
         let hint = Db::due_index_hint(self.statements);
-        let select = select_lanes::<Db>(Db::table_names(self.statements), hint, consumers, from);
+        let select = select_lanes::<Db>(self.tables, hint, consumers, from);
         let select = limited::<Db>(self.statements, &by_index::<Db>(&select));
         let rows = all_rows::<Db>(self.conn, select).await?;
         let first = rows.first().ok_or(sqlx::Error::RowNotFound)?;

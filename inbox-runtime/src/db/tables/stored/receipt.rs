@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use bytes::Bytes;
 use inbox_core::__internal::errors::inbox_table_error;
 
 use super::key::StoredKey;
@@ -19,39 +20,25 @@ use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
 const ID_TOO_LOW: &str = "the table's sequence is behind, so a message would precede earlier ones of its ordering \
     key; `inbox check` prints the remedy";
 
-/// The result of storing a message.
+/// The result of storing a message. It is stored only if its id is new.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StoreOutcome {
     Stored,
-    Known(StoredCopy),
-    /// No copy was found, but the message was not stored, because it is below the watermark.
+    /// It is a proven copy of a processed or unfinished message.
+    Copy,
+    CopyOfDeadLetter,
+    /// Its id belongs to another message, which is processed or unfinished.
+    Taken(Difference),
+    /// Its id belongs to another message's dead letter. A payload that was discarded counts as another one.
+    Blocked(Difference),
+    /// No copy was found, but it is below the watermark.
     Late,
-}
-
-impl StoreOutcome {
-    /// Returns `true` if the message may get a dead letter that blocks its id.
-    const fn may_block_id(&self) -> bool {
-        match self {
-            Self::Stored => false,
-            Self::Known(copy) => copy.is_dead && copy.difference.is_some(),
-            Self::Late => true,
-        }
-    }
-}
-
-/// An earlier message with the same id as a received one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StoredCopy {
-    /// Whether it is a dead letter. Otherwise it is processed or unfinished.
-    pub(crate) is_dead: bool,
-    /// `None` for a proven copy. A payload that was discarded counts as another one.
-    pub(crate) difference: Option<Difference>,
 }
 
 /// A stored message or a dead letter with the id of a received message.
 struct Found {
     status: Option<MessageStatus>,
-    payload: Option<Vec<u8>>,
+    payload: Option<Bytes>,
     message_type: Option<String>,
     is_letter: bool,
 }
@@ -94,7 +81,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         }
         let messages = Vec::from_iter(batch.iter().map(|one| one.message));
         let mut known = self.known(consumer, &messages).await?;
-        if !has_keys && known.iter().any(StoreOutcome::may_block_id) {
+        let blocks_id = |it: &_| matches!(it, StoreOutcome::Blocked(_) | StoreOutcome::Late);
+        if !has_keys && known.iter().any(blocks_id) {
             known = self.look_again(consumer, &messages).await?;
         }
         let new = batch
@@ -158,14 +146,13 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let mut has_letters = false;
         // Not cached, because a plan made for empty tables would become slow as they grow.
         for row in select.uncached().all(self.conn).await? {
-            let (id, payload) = (row.text(0)?, row.optional_bytes(2)?);
-            let message_type = row.optional_text(3)?;
+            let (id, message_type) = (row.text(0)?, row.optional_text(3)?);
             if row.flag(4)? {
                 has_letters = true;
             } else if row.optional_bytes(1)?.is_none() {
                 // A claim has no status, and only the hash of its payload.
                 let claim = ExistingClaim {
-                    payload_hash: payload,
+                    payload_hash: row.optional_bytes(2)?,
                     message_type,
                     age: Duration::ZERO,
                 };
@@ -173,7 +160,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
             } else {
                 rows.entry(id).or_default().push(Found {
                     status: MessageStatus::read(&row)?,
-                    payload,
+                    payload: row.optional_payload(2)?,
                     message_type,
                     is_letter: false,
                 });
@@ -203,26 +190,25 @@ impl<Db: Storing> StoredRows<'_, Db> {
         let watermark = watermark::<Db>(self.conn, self.statements, timed).await?;
         let known = |received: &WaitingMessage<'_>| {
             let WaitingMessage { key, content, .. } = *received;
+            let id = key.message_id.encoded();
             let by_claim = claims
-                .get(key.message_id.encoded())
-                .map(|claim| StoredCopy {
-                    is_dead: false,
-                    difference: claim.difference(content),
-                });
-            let copy = by_claim.or(rows.get(key.message_id.encoded()).map(|found| StoredCopy {
-                is_dead: found.iter().any(Found::is_dead),
-                difference: found
-                    .iter()
-                    .map(|it| it.difference(content))
-                    .min()
-                    .flatten(),
+                .get(id)
+                .map(|claim| (false, claim.difference(content)));
+            let earlier = by_claim.or(rows.get(id).map(|found| {
+                let differences = found.iter().map(|it| it.difference(content));
+                (
+                    found.iter().any(Found::is_dead),
+                    differences.min().flatten(),
+                )
             }));
-            // The dead letter of another message says nothing about this one.
-            let is_unknown = copy.is_none_or(|copy| copy.is_dead && copy.difference.is_some());
-            match copy {
-                _ if is_unknown && key.is_below(watermark) => StoreOutcome::Late,
-                Some(copy) => StoreOutcome::Known(copy),
+            match earlier {
+                // The dead letter of another message says nothing about this one.
+                None | Some((true, Some(_))) if key.is_below(watermark) => StoreOutcome::Late,
                 None => StoreOutcome::Stored,
+                Some((false, None)) => StoreOutcome::Copy,
+                Some((true, None)) => StoreOutcome::CopyOfDeadLetter,
+                Some((false, Some(how))) => StoreOutcome::Taken(how),
+                Some((true, Some(how))) => StoreOutcome::Blocked(how),
             }
         };
         Ok(batch.iter().map(known).collect())

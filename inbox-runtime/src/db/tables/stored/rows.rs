@@ -2,24 +2,14 @@
 
 use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::query::{all_rows, changed};
+use crate::db::driver::rows::rows;
 
-/// The messages table. Methods run in the open transaction unless they say otherwise.
-pub(crate) struct StoredRows<'c, Db: Dialect> {
-    pub(in crate::db) conn: &'c mut Db::Connection,
-    pub(in crate::db) statements: &'c Db::Statements,
-    pub(in crate::db) table: &'c str,
+rows! {
+    /// The messages table. Methods run in the open transaction unless they say otherwise.
+    StoredRows, messages
 }
 
-impl<'c, Db: Dialect> StoredRows<'c, Db> {
-    pub(crate) fn new(conn: &'c mut Db::Connection, statements: &'c Db::Statements) -> Self {
-        let table = &Db::table_names(statements).messages;
-        Self {
-            conn,
-            statements,
-            table,
-        }
-    }
-
+impl<Db: Dialect> StoredRows<'_, Db> {
     /// Returns the ids of the matching rows. `selection` is all the SQL that follows WHERE.
     pub(in crate::db) async fn ids(&mut self, selection: &str) -> sqlx::Result<Vec<i64>> {
         let select = format!("SELECT id FROM {} WHERE {selection}", self.table);

@@ -10,43 +10,34 @@ use super::subscriptions::Subscriptions;
 use crate::db::database::{Backend, Storing};
 use crate::db::driver::dialect::{Dialect, id_list, list, time_literal};
 use crate::db::driver::query::{Query, run};
-use crate::db::driver::templates::{RowwiseSql, Template};
+use crate::db::driver::templates::{SharedSql, Template};
 use crate::db::values::status::MessageStatus::{Pending, Waiting};
 
 /// Inserts messages with a list of values for each.
 pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
-    conn: &mut Db::Connection,
-    sql: &RowwiseSql,
+    rows: &mut StoredRows<'_, Db>,
     new: &[NewMessage<'_>],
 ) -> sqlx::Result<Inserted> {
-    let rows = list(new.iter().enumerate(), |(n, received)| {
-        values::<Db>(sql, n, received)
-    });
-    let mut insert = Query::<Db>::new(sql.store.fill(&[("rows", &rows)]));
-    let contents = new.iter().map(|received| received.message.content);
-    let texts: Vec<_> = contents
-        .map(|content| (content.document(), content.message_type()))
-        .collect();
-    for (received, (headers, kind)) in new.iter().zip(&texts) {
-        let message = &received.message;
+    let sql = Db::sql(rows.statements);
+    let all = list(new.iter().enumerate(), |(n, it)| values::<Db>(sql, n, it));
+    let mut insert = Query::<Db>::new(sql.insert_rows.fill(&[("rows", &all)]));
+    let columns = Vec::from_iter(new.iter().map(|it| it.message.columns()));
+    for (received, columns) in new.iter().zip(&columns) {
+        let key = received.message.key;
         insert = insert
-            .id(message.key.message_id.encoded())
-            .id(message.key.consumer)
-            .text(message.source)
-            .text(headers.as_str())
-            .bytes(&message.content.original.payload)
-            .text(kind.as_deref())
-            .id(received.ordering_key.map(StoredKey::as_str))
-            .id(message.content.caused_by);
+            .id(key.message_id.encoded())
+            .id(key.consumer)
+            .content(columns)
+            .id(received.ordering_key.map(StoredKey::as_str));
     }
     Ok(Inserted {
-        count: insert.uncached().execute(conn).await?,
+        count: insert.uncached().execute(rows.conn).await?,
         last_id: None,
     })
 }
 
 /// Returns the VALUES entry for row `n`.
-fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) -> String {
+fn values<Db: Dialect>(sql: &SharedSql, n: usize, received: &NewMessage<'_>) -> String {
     const BOUND: usize = 8;
     let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
     let created_at = time_literal::<Db>(received.message.key.created_at);
@@ -57,9 +48,9 @@ fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) ->
         received.ordering_key.map_or(Pending, |_| Waiting).as_str(),
     );
     match received.due() {
-        None => sql.store_row.fill(&[parameters, status]),
+        None => sql.new_row.fill(&[parameters, status]),
         Some(due) => sql
-            .store_scheduled_row
+            .scheduled_row
             .fill(&[parameters, status, ("due", &due.to_string())]),
     }
 }
@@ -69,13 +60,13 @@ fn values<Db: Dialect>(sql: &RowwiseSql, n: usize, received: &NewMessage<'_>) ->
 /// `count_due` has the parameters of that SELECT, and lowers its limit.
 pub(in crate::db) async fn lease_rowwise<Db: Storing>(
     backend: &mut Backend<Db>,
-    sql: &RowwiseSql,
     count_due: Option<&Template>,
     terms: &LeaseTerms<'_>,
 ) -> sqlx::Result<Vec<LeasedMessage>> {
     let nonce = Nonce::new();
     Db::begin_lease(backend, terms.begin).await?;
     let (conn, statements) = backend.parts();
+    let sql = Db::sql(statements);
     if !terms.finished.is_empty() {
         StoredRows::<Db>::new(conn, statements)
             .advance_finished(&terms.subscriptions.consumer, terms.finished, terms.reached)
@@ -101,11 +92,13 @@ pub(in crate::db) async fn lease_rowwise<Db: Storing>(
         0 => Vec::new(),
         _ => due(&sql.select_due, limit).all(conn).await?,
     };
-    let leased = rows.iter().map(|row| LeasedMessage::read(row, nonce));
+    let leased = rows
+        .iter()
+        .map(|row| LeasedMessage::read(row, terms, nonce));
     let leased = leased.collect::<sqlx::Result<Vec<_>>>()?;
     if !leased.is_empty() {
-        let ids = id_list(leased.iter().map(|message| message.lease.row));
-        let update = sql.lease.fill(&[
+        let ids = id_list(leased.iter().map(|message| message.row.lease.row));
+        let update = sql.lease_rows.fill(&[
             ("ids", &ids),
             ("nonce", &nonce.to_string()),
             ("worker", &Db::text_literal(terms.worker)),

@@ -18,10 +18,8 @@ use crate::db::tables::dead_letters::check_written;
 use crate::db::values::content::Content;
 use crate::db::values::dead_letter::DeadLetterEntry;
 use crate::db::values::failure_text::FailureText;
-use crate::db::values::unidentified::{Origin, Recipients};
-
-/// The columns that hold a message, both here and in the dead letters.
-pub(in crate::db) const CONTENT: &str = "source, message_type, headers, payload, caused_by";
+use crate::db::values::unidentified::{Recipients, RowOrigin};
+use crate::db::values::user_data::CONTENT;
 
 /// The other columns that every insert sets.
 const NEW_ROW: &str =
@@ -44,9 +42,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         delay: Duration,
         error: Option<&FailureText>,
     ) -> sqlx::Result<()> {
-        let origin = Origin::parked();
-        let document = content.document();
-        let message_type = content.message_type();
+        let origin = RowOrigin::parked();
+        let columns = content.columns(source);
         let (consumers, recipients) = rows_for(routed_to, recipients)?;
         for consumer in consumers {
             let insert = origin.query::<Db>(format!(
@@ -60,12 +57,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 .id(consumer)
                 .text(recipients.as_deref())
                 .integer(delay.as_micros())
-                .text(source)
-                .text(message_type.as_deref())
-                .text(&*document)
-                .bytes(&content.original.payload)
-                .id(content.caused_by)
-                .text(error.map(FailureText::as_str));
+                .content(&columns)
+                .failure(error);
             self.insert_copy(insert).await?;
         }
         Ok(())
@@ -74,8 +67,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// Queues a locked dead letter whose id is to be read again.
     pub(crate) async fn queue_unidentified(&mut self, entry: &DeadLetterEntry) -> sqlx::Result<()> {
         let (table, now) = (self.table, Db::CURRENT_TIME);
-        let letters = &Db::table_names(self.statements).dead_letters;
-        let origin = Origin::Replayed(entry.id.0);
+        let letters = &self.tables.dead_letters;
+        let origin = RowOrigin::Replayed(entry.id.0);
         let recipients = Recipients::from_iter(entry.recipients.iter().map(String::as_str));
         let (consumers, recipients) = rows_for(entry.consumer.as_deref(), &recipients)?;
         for consumer in consumers {
@@ -93,7 +86,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         &mut self,
         entry: &DeadLetterEntry,
     ) -> sqlx::Result<bool> {
-        let select = Origin::Replayed(entry.id.0).query::<Db>(format!(
+        let select = RowOrigin::Replayed(entry.id.0).query::<Db>(format!(
             "SELECT id FROM {} WHERE origin = $1 AND origin_id = $2 LIMIT 1",
             self.table
         ));
@@ -112,7 +105,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         // This must precede the locks on the message's rows.
         lock::<Db>(self.conn, self.statements, "recipients").await?;
         // If the lease was lost, its new holder decides.
-        if !self.hold(lease).await? {
+        if !self.lock_leased(lease).await? {
             return Ok(true);
         }
         let (table, row, now) = (self.table, lease.row, Db::CURRENT_TIME);
@@ -128,7 +121,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if reached.is_empty() {
             return Ok(false);
         }
-        let update = Origin::read(&found)?.query::<Db>(format!(
+        let update = RowOrigin::read(&found)?.query::<Db>(format!(
             "UPDATE {table} SET recipients = $3, declined_by = $4 WHERE origin = $1 AND origin_id = $2"
         ));
         update

@@ -6,7 +6,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::letter::DeadLetter;
 use super::reason::DeadLetterReason;
-use crate::db::driver::dialect::Hex;
 use crate::db::values::failure_text::FailureText;
 use crate::log_mask::{ends_word, is_variable};
 
@@ -49,7 +48,7 @@ pub struct DeadLetterCause {
 pub(in crate::db) fn id(letter: &DeadLetter<'_>) -> String {
     let (consumer, reason) = (letter.consumer.unwrap_or_default(), letter.reason);
     let text = format!("{consumer}\0{reason}\0{}", pattern(letter.text.as_str()));
-    Hex(&Sha256::digest(text)[..6]).to_string()
+    hex::encode(&Sha256::digest(text)[..6])
 }
 
 impl FailureText {

@@ -60,11 +60,11 @@ impl Simulation {
             };
             self.requests += 1;
             match self.permits.take(self.interval, request) {
-                Turn::Permit(after) => {
+                Grant::Permit(after) => {
                     assert!(after <= patience);
                     self.calls.push(self.now + after);
                 }
-                Turn::Ticket(after) => {
+                Grant::Ticket(after) => {
                     let lateness = Duration::from_millis(self.random.u64(1..50));
                     self.due.push(Reverse((self.now + after + lateness, true)));
                 }
@@ -100,12 +100,12 @@ fn a_backlog_uses_the_quota_and_each_message_asks_about_twice() {
 }
 
 #[test]
-fn a_hold_stops_all_permits_that_are_not_about_to_be_used() {
+fn throttling_stops_all_permits_that_are_not_about_to_be_used() {
     for seed in 0..SEEDS {
         let mut run = Simulation::new(seed);
         run.run_until_calls(100);
         let (began, time) = (run.now, run.interval * run.random.u32(200..2_000));
-        run.permits.hold("billing", time);
+        run.permits.throttle("billing", time);
         let run = run.finish(seed, began + time);
         let held = began + MAX_PATIENCE + Duration::from_micros(1)..began + time;
         assert!(!run.calls.iter().any(|at| held.contains(at)), "seed {seed}");
@@ -135,12 +135,13 @@ fn the_quota_is_used_again_after_a_stop() {
 }
 
 #[test]
-fn an_operators_retries_end_a_hold_and_apply_a_higher_rate() {
+fn an_operators_retries_end_the_throttling_and_apply_a_higher_rate() {
     for seed in 0..SEEDS {
         let mut run = Simulation::new(seed);
         run.interval *= 10;
         run.run_until_calls(100);
-        run.permits.hold("billing", Duration::from_hours(10_000));
+        run.permits
+            .throttle("billing", Duration::from_hours(10_000));
         run.pass(MAX_PATIENCE);
         run.interval /= 10;
         let since = run.now;
@@ -161,12 +162,12 @@ fn a_new_message_waits_behind_the_tickets_but_may_take_an_unused_permit() {
         has_priority: false,
         patience: MAX_PATIENCE,
     };
-    let ticket = |seconds| Turn::Ticket(second * seconds - LEAD);
+    let ticket = |seconds| Grant::Ticket(second * seconds - LEAD);
     let turns = [(); 4].map(|()| permits.take(second, new));
     assert_eq!(
         turns,
         [
-            Turn::Permit(Duration::ZERO),
+            Grant::Permit(Duration::ZERO),
             ticket(1),
             ticket(2),
             ticket(3)
@@ -176,7 +177,7 @@ fn a_new_message_waits_behind_the_tickets_but_may_take_an_unused_permit() {
     assert_eq!(permits.take(second, new), ticket(3));
     permits.advance(second);
     assert_eq!(permits.doubtful_queue(second), Some(second * 3));
-    assert_eq!(permits.take(second, new), Turn::Permit(Duration::ZERO));
+    assert_eq!(permits.take(second, new), Grant::Permit(Duration::ZERO));
     assert_eq!(permits.take(second, new), ticket(3));
     assert_eq!(permits.doubtful_queue(second), None);
     permits.shorten_queue(Duration::ZERO);

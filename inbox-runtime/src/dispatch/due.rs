@@ -1,29 +1,30 @@
 //! Flags for work that is due in the database. Other tasks raise them, and the leaser acts on them.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::db::{Position, Subscriptions};
 
-pub(crate) struct Backlog {
+pub(crate) struct DueWork {
     /// One for each lane of the queue.
-    pub(crate) lanes: Vec<LaneBacklog>,
+    pub(crate) lanes: Vec<DueLane>,
     /// Raised when there is work for the reaper.
     pub(crate) has_stale: Flag,
     /// Raised when the leaser has left work that only a full poll finds again. The next poll is then a full one.
     pub(crate) needs_full_poll: Flag,
-    pub(crate) wake_leaser: Notify,
+    pub(crate) wake_leaser: Arc<Notify>,
     /// Wakes the poller when this process has written a message that is due later.
     pub(crate) scheduled: Notify,
     /// The horizon of the last poll, and when that poll ended.
     horizon: Mutex<Option<(Position, Instant)>>,
 }
 
-pub(crate) struct LaneBacklog {
+pub(crate) struct DueLane {
     pub(crate) subscriptions: Subscriptions,
     /// Whether the consumer has a stored handler.
     pub(crate) is_stored: bool,
@@ -41,10 +42,10 @@ pub(crate) struct LaneBacklog {
 #[derive(Default)]
 pub(crate) struct DueRows {
     pub(crate) is_due: Flag,
-    pub(crate) cursor: Cursor,
+    pub(crate) cursor: LeaseCursor,
 }
 
-impl LaneBacklog {
+impl DueLane {
     pub(crate) fn name(&self) -> &str {
         &self.subscriptions.consumer
     }
@@ -55,13 +56,13 @@ impl LaneBacklog {
     }
 }
 
-impl Backlog {
-    pub(crate) fn new(lanes: Vec<LaneBacklog>) -> Self {
+impl DueWork {
+    pub(crate) fn new(lanes: Vec<DueLane>) -> Self {
         Self {
             lanes,
             has_stale: Flag::default(),
             needs_full_poll: Flag::default(),
-            wake_leaser: Notify::new(),
+            wake_leaser: Arc::default(),
             scheduled: Notify::new(),
             horizon: Mutex::new(None),
         }
@@ -79,7 +80,7 @@ impl Backlog {
     }
 
     /// Returns `None` for a consumer of another process.
-    pub(crate) fn lane(&self, consumer: &str) -> Option<&LaneBacklog> {
+    pub(crate) fn lane(&self, consumer: &str) -> Option<&DueLane> {
         self.lanes.iter().find(|lane| lane.name() == consumer)
     }
 
@@ -101,12 +102,12 @@ impl Backlog {
     }
 
     pub(crate) fn record_horizon(&self, horizon: Position) {
-        *lock(&self.horizon) = Some((horizon, Instant::now()));
+        *self.horizon.lock() = Some((horizon, Instant::now()));
     }
 
     /// Returns the farthest position that a lease may reach now. Without a poller, leases start at the beginning.
     pub(crate) fn horizon(&self) -> Position {
-        let polled = *lock(&self.horizon);
+        let polled = *self.horizon.lock();
         polled.map_or(Position::START, |(horizon, at)| {
             // The database's clock may run slightly slower than the local one.
             horizon.plus(at.elapsed().mul_f64(0.999))
@@ -116,37 +117,33 @@ impl Backlog {
 
 /// The position at which a lane's next lease starts. The leaser advances it, and other tasks can rewind it.
 #[derive(Default)]
-pub(crate) struct Cursor {
+pub(crate) struct LeaseCursor {
     reached: Mutex<Position>,
     /// Separate from `reached`, so that a running lease does not overwrite it.
     rewound: Mutex<Option<Position>>,
 }
 
-impl Cursor {
+impl LeaseCursor {
     /// Returns where the last lease ended.
     pub(crate) fn reached(&self) -> Position {
-        *lock(&self.reached)
+        *self.reached.lock()
     }
 
     pub(crate) fn advance(&self, to: Position) {
-        *lock(&self.reached) = to;
+        *self.reached.lock() = to;
     }
 
     /// Makes the next lease start at `to` or earlier.
     pub(crate) fn rewind(&self, to: Position) {
-        let mut rewound = lock(&self.rewound);
+        let mut rewound = self.rewound.lock();
         *rewound = Some(rewound.map_or(to, |earlier| earlier.min(to)));
     }
 
     /// Returns where a lease starts now, and clears the rewind.
     pub(crate) fn take_start(&self) -> Position {
-        let (reached, rewound) = (self.reached(), lock(&self.rewound).take());
+        let (reached, rewound) = (self.reached(), self.rewound.lock().take());
         rewound.map_or(reached, |rewound| rewound.min(reached))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Signals that there may be work. It is cleared before the work begins, so that new work raises it again.

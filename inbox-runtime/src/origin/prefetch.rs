@@ -1,4 +1,4 @@
-//! Bounds the unsettled deliveries of one source. A delivery holds its slot until it is settled.
+//! Bounds the unsettled deliveries of one source. A delivery keeps its slot until it is settled.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ pub(crate) struct Prefetch {
 }
 
 /// A delivery's place in the prefetch.
-pub(crate) struct Slot {
+pub(crate) struct PrefetchSlot {
     permit: OwnedSemaphorePermit,
     of: u32,
 }
 
-impl Slot {
+impl PrefetchSlot {
     /// Returns `true` if more than half of the prefetch is in use. Some brokers send more only once that half is free.
     pub(super) fn is_scarce(&self) -> bool {
         self.permit.semaphore().available_permits() < self.of.div_ceil(2) as usize
@@ -31,9 +31,9 @@ impl Prefetch {
     }
 
     /// Waits for a free slot. Never returns `None`, because the semaphore is never closed.
-    pub(crate) async fn slot(&self) -> Option<Slot> {
+    pub(crate) async fn slot(&self) -> Option<PrefetchSlot> {
         let permit = Arc::clone(&self.slots).acquire_owned().await.ok()?;
-        Some(Slot {
+        Some(PrefetchSlot {
             permit,
             of: self.size,
         })

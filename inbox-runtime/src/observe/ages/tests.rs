@@ -2,20 +2,16 @@ use super::*;
 
 const MINUTE: Duration = Duration::from_mins(1);
 
-/// Holds a message that arrived some `minutes` ago.
-fn add(all: &Arc<HeldMessages>, id: &str, key: Option<u64>, minutes: u32) -> HeldMessage {
+/// Tracks a message that arrived some `minutes` ago.
+fn add(all: &Arc<Ages>, id: &str, key: Option<u64>, minutes: u32) -> Tracked {
     let id = MessageId::new(id).unwrap();
-    all.add(
-        Some(&id),
-        key,
-        Origin::Broker,
-        Instant::now() - MINUTE * minutes,
-    )
+    let at = Instant::now() - MINUTE * minutes;
+    all.track(Some(&id), key, at, at, true)
 }
 
 /// Returns the id of the message that will be overdue in some `minutes`, with a threshold of five.
-fn overdue_in(all: &HeldMessages, minutes: u32) -> Option<String> {
-    let report = HeldReport::new(
+fn overdue_in(all: &Ages, minutes: u32) -> Option<String> {
+    let report = AgeReport::new(
         &[(None, all)],
         5 * MINUTE,
         Instant::now() + MINUTE * minutes,
@@ -25,7 +21,7 @@ fn overdue_in(all: &HeldMessages, minutes: u32) -> Option<String> {
 
 #[test]
 fn a_first_run_excuses_its_copies_and_its_key_until_its_timeout() {
-    let all = HeldMessages::new(MINUTE);
+    let all = Ages::new(MINUTE);
     let job = add(&all, "job", Some(1), 1);
     job.record_run(30 * MINUTE);
     let _waiting = (add(&all, "job", None, 0), add(&all, "next", Some(1), 0));
@@ -41,7 +37,7 @@ fn a_first_run_excuses_its_copies_and_its_key_until_its_timeout() {
 
 #[test]
 fn a_redelivery_does_not_excuse_a_message_whose_claim_stays_locked() {
-    let all = HeldMessages::new(MINUTE);
+    let all = Ages::new(MINUTE);
     let first = add(&all, "m-1", Some(1), 6);
     first.record_run(MINUTE);
     first.record_retry(Setback::RunsElsewhere, Duration::ZERO, None, None);
@@ -54,7 +50,7 @@ fn a_redelivery_does_not_excuse_a_message_whose_claim_stays_locked() {
 #[test]
 fn a_requested_wait_is_excused_until_it_ends_but_only_for_an_hour() {
     for (delay, excused, overdue) in [(20, 24, 26), (600, 59, 61)] {
-        let all = HeldMessages::new(MINUTE);
+        let all = Ages::new(MINUTE);
         let message = add(&all, "m-1", None, 0);
         message.record_retry(Setback::Requested, delay * MINUTE, None, None);
         assert_eq!(overdue_in(&all, excused), None);
@@ -64,7 +60,7 @@ fn a_requested_wait_is_excused_until_it_ends_but_only_for_an_hour() {
 
 #[test]
 fn a_nacked_message_is_overdue_only_while_it_is_known_to_be_unfinished() {
-    let all = HeldMessages::new(3 * MINUTE);
+    let all = Ages::new(3 * MINUTE);
     let nack = |id, age, delay| {
         add(&all, id, None, age).record_retry(Setback::Failed, MINUTE * delay, None, None)
     };

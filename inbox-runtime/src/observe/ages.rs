@@ -1,14 +1,15 @@
-//! The ages of the messages that this process holds. Only reports read them, so no delivery depends on them.
+//! The ages of the messages that this process has. Only reports read them, so no delivery depends on them.
 //!
 //! A message that is nacked to its broker may be finished by another process, which this one never learns. It is
 //! therefore not followed. A handler keeps only the *sighting* of its oldest such message. That bridges the time until
 //! the message fails again, and gives it an age if its retries cost no attempt, and so are recorded nowhere else.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::MessageId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use slab::Slab;
 
@@ -24,16 +25,6 @@ const SIGHTING_LIFETIME: Duration = Duration::from_mins(10);
 
 /// The most that a sighting waits for the next run to fail. This also delays the end of the alert.
 const MAX_RUN: Duration = Duration::from_mins(2);
-
-/// Who keeps a message that this process does not finish.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
-    Broker,
-    /// The database, in which the message has reached this age.
-    Row(Duration),
-    /// A webhook's sender or the caller of `process`, who may never send it again.
-    Caller,
-}
 
 /// The reason for a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,15 +125,15 @@ struct State {
     last_arrival: Option<Instant>,
 }
 
-/// The messages that this process holds for one handler, or for no handler.
+/// The messages that this process has for one handler, or for no handler.
 #[derive(Debug, Default)]
-pub(crate) struct HeldMessages {
+pub(crate) struct Ages {
     state: Mutex<State>,
     /// How much later than expected a nacked message may fail again without a gap in the alert.
     margin: Duration,
 }
 
-impl HeldMessages {
+impl Ages {
     pub(crate) fn new(margin: Duration) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::default(),
@@ -150,21 +141,20 @@ impl HeldMessages {
         })
     }
 
-    /// Holds a message until the result is dropped.
-    pub(crate) fn add(
+    /// Tracks a message that has waited `since` some time, until the result is dropped. Only a broker's message can come
+    /// again without its age.
+    pub(crate) fn track(
         self: &Arc<Self>,
         id: Option<&MessageId>,
         ordering_key: Option<u64>,
-        origin: Origin,
         arrived_at: Instant,
-    ) -> HeldMessage {
+        since: Instant,
+        is_from_broker: bool,
+    ) -> Tracked {
         let entry = Entry {
             id: id.cloned(),
             ordering_key,
-            since: match origin {
-                Origin::Row(age) => arrived_at.checked_sub(age).unwrap_or(arrived_at),
-                Origin::Broker | Origin::Caller => arrived_at,
-            },
+            since,
             run: None,
             excused_until: None,
             requested_until: None,
@@ -172,62 +162,50 @@ impl HeldMessages {
             error: None,
             not_stored: None,
         };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.last_arrival = Some(arrived_at);
-        HeldMessage {
+        Tracked {
             all: Arc::clone(self),
             index: state.entries.insert(entry),
-            origin,
+            is_from_broker,
             is_finished: false,
         }
     }
 
     /// Returns the time since the last message arrived, if one has.
     pub(crate) fn idle_for(&self) -> Option<Duration> {
-        self.lock().last_arrival.map(|at| at.elapsed())
+        self.state.lock().last_arrival.map(|at| at.elapsed())
     }
 
     /// Returns each message, and the latest time at which it is known to be unfinished.
     fn unfinished(&self, now: Instant) -> Vec<(Entry, Instant)> {
-        let state = self.lock();
-        let held = state.entries.iter().map(|(_, it)| (it.clone(), now));
+        let state = self.state.lock();
+        let tracked = state.entries.iter().map(|(_, it)| (it.clone(), now));
         let sightings = state
             .sightings
             .iter()
             .flatten()
             .filter(|it| now < it.expires_at);
-        held.chain(sightings.map(|it| (it.entry.clone(), it.due_at.min(now))))
+        tracked
+            .chain(sightings.map(|it| (it.entry.clone(), it.due_at.min(now))))
             .collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// One consumer's part of a delivery, for as long as this process has it.
 #[derive(Debug)]
-pub(crate) struct HeldMessage {
-    all: Arc<HeldMessages>,
+pub(crate) struct Tracked {
+    all: Arc<Ages>,
     index: usize,
-    origin: Origin,
+    is_from_broker: bool,
     /// Whether it needs no further try. Otherwise it leaves a sighting.
     pub(crate) is_finished: bool,
 }
 
-impl HeldMessage {
-    pub(crate) fn age(&self) -> Duration {
-        self.all.lock().entries[self.index].since.elapsed()
-    }
-
-    pub(crate) fn last_setback(&self) -> Option<Setback> {
-        let (setback, _) = self.all.lock().entries[self.index].retry?;
-        Some(setback)
-    }
-
+impl Tracked {
     pub(crate) fn record_run(&self, timeout: Duration) {
         let now = Instant::now();
-        let entry = &mut self.all.lock().entries[self.index];
+        let entry = &mut self.all.state.lock().entries[self.index];
         entry.run = Some((now, timeout));
         // A pass that ends before the handler starts must not extend the time.
         if entry.excused_until.is_none()
@@ -237,20 +215,20 @@ impl HeldMessage {
         }
     }
 
-    /// `failing_since` is the time of the first counted failure, which an earlier delivery may have had.
+    /// `since` is the time when the message is now known to have begun to wait.
     pub(crate) fn record_retry(
         &self,
         setback: Setback,
         delay: Duration,
-        failing_since: Option<Instant>,
+        since: Option<Instant>,
         error: Option<&FailureText>,
     ) {
-        let (now, state) = (Instant::now(), &mut *self.all.lock());
+        let (now, state) = (Instant::now(), &mut *self.all.state.lock());
         let entry = &mut state.entries[self.index];
-        if self.origin == Origin::Broker {
+        if self.is_from_broker {
             entry.inherit(&mut state.sightings, now);
-            entry.since = entry.since.min(failing_since.unwrap_or(now));
         }
+        entry.since = entry.since.min(since.unwrap_or(now));
         entry.retry = Some((setback, now + delay));
         entry.error = error.map(|it| excerpt(it.as_str()));
         if setback == Setback::Requested {
@@ -265,25 +243,25 @@ impl HeldMessage {
 
     /// Leaves a sighting that lasts until the next count has found the message's row.
     pub(crate) fn record_parked(&self) {
-        if let Some((_, due_at)) = &mut self.all.lock().entries[self.index].retry {
+        if let Some((_, due_at)) = &mut self.all.state.lock().entries[self.index].retry {
             *due_at = Instant::now();
         }
     }
 
     pub(crate) fn record_not_stored(&self, problem: String) {
-        self.all.lock().entries[self.index].not_stored = Some(problem);
+        self.all.state.lock().entries[self.index].not_stored = Some(problem);
     }
 }
 
-impl Drop for HeldMessage {
+impl Drop for Tracked {
     fn drop(&mut self) {
-        let state = &mut *self.all.lock();
+        let state = &mut *self.all.state.lock();
         let mut entry = state.entries.remove(self.index);
         if self.is_finished {
             for sighting in &mut state.sightings {
                 sighting.take_if(|it| it.entry.id == entry.id);
             }
-        } else if self.origin == Origin::Broker && entry.id.is_some() {
+        } else if self.is_from_broker && entry.id.is_some() {
             let now = Instant::now();
             entry.inherit(&mut state.sightings, now);
             let due_at = entry.retry.map_or(now, |(_, at)| at.max(now));
@@ -305,10 +283,10 @@ impl Drop for HeldMessage {
     }
 }
 
-/// What a process reports about the messages that it holds for one consumer.
+/// What a process reports about the messages that it has for one consumer.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct HeldReport {
+pub(crate) struct AgeReport {
     pub(crate) oldest: Duration,
     pub(crate) overdue: Option<OverdueDelivery>,
 }
@@ -324,17 +302,17 @@ pub(crate) struct OverdueDelivery {
     pub(crate) cause: String,
 }
 
-impl HeldReport {
+impl AgeReport {
     /// Takes all `handlers` of a consumer with their names, because they share its ordering keys.
     pub(super) fn new(
-        handlers: &[(Option<&str>, &HeldMessages)],
+        handlers: &[(Option<&str>, &Ages)],
         threshold: Duration,
         now: Instant,
     ) -> Self {
         let mut all = Vec::new();
-        for (name, held) in handlers {
+        for (name, ages) in handlers {
             all.extend(
-                held.unfinished(now)
+                ages.unfinished(now)
                     .into_iter()
                     .map(|(entry, at)| (entry.age(at), entry, *name)),
             );

@@ -10,14 +10,14 @@ const FAST: Duration = Duration::from_millis(250);
 /// The limit on the payloads of a consumer's leased messages.
 const MAX_BYTES: usize = 64 << 20;
 
-pub(super) struct Window {
+pub(crate) struct Window {
     capacity: RangeInclusive<usize>,
     max: usize,
     size: usize,
-    held: usize,
+    leased: usize,
     /// How many of those a worker has picked up.
     started: usize,
-    /// How many of those held are retries or replays.
+    /// How many of them are retries or replays.
     retries: usize,
     was_last_a_retry: bool,
     bytes: usize,
@@ -26,12 +26,12 @@ pub(super) struct Window {
 }
 
 impl Window {
-    pub(super) fn new(capacity: RangeInclusive<usize>, max: usize) -> Self {
+    pub(crate) fn new(capacity: RangeInclusive<usize>, max: usize) -> Self {
         Self {
             size: max.min(*capacity.start()),
             capacity,
             max,
-            held: 0,
+            leased: 0,
             started: 0,
             retries: 0,
             was_last_a_retry: false,
@@ -40,7 +40,7 @@ impl Window {
         }
     }
 
-    /// Returns how many messages to hold even if they are slow. A capacity that depends on the messages is only used
+    /// Returns how many messages to lease even if they are slow. A capacity that depends on the messages is only used
     /// while they find workers, so that those of a slow handler do not fill the room for calls.
     fn min(&self) -> usize {
         let usable = (2 * self.started).clamp(*self.capacity.start(), *self.capacity.end());
@@ -50,9 +50,9 @@ impl Window {
     /// Returns how many messages to lease now. Waits until half are finished or a worker is idle, to lease in bulk.
     pub(super) fn wanted(&self) -> usize {
         let size = self.size.max(self.min());
-        if self.held < self.min() || self.held <= size / 2 {
+        if self.leased < self.min() || self.leased <= size / 2 {
             let free_bytes = MAX_BYTES.saturating_sub(self.bytes);
-            (size - self.held).min(free_bytes.div_ceil(self.expected_bytes))
+            (size - self.leased).min(free_bytes.div_ceil(self.expected_bytes))
         } else {
             0
         }
@@ -61,7 +61,7 @@ impl Window {
     /// Divides `wanted` leases while both retries and new messages are due. Returns `true` if retries are next, and how
     /// many leases bring that kind up to half of the window.
     pub(super) fn share(&self, wanted: usize) -> (bool, usize) {
-        let new = self.held - self.retries;
+        let new = self.leased - self.retries;
         let is_retry = self.retries < new || (self.retries == new && !self.was_last_a_retry);
         let missing = (self.retries.abs_diff(new) + wanted).div_ceil(2);
         (is_retry, missing.min(wanted))
@@ -69,11 +69,11 @@ impl Window {
 
     /// Returns `true` if a message that has waited this long for a worker should be left to other processes.
     pub(super) fn is_hoarding(&self, waited: Duration) -> bool {
-        self.held > self.min() && waited >= FAST * 4
+        self.leased > self.min() && waited >= FAST * 4
     }
 
     pub(super) fn enter(&mut self, is_retry: bool, bytes: usize) {
-        self.held += 1;
+        self.leased += 1;
         self.retries += usize::from(is_retry);
         self.was_last_a_retry = is_retry;
         self.bytes += bytes;
@@ -93,7 +93,7 @@ impl Window {
     }
 
     pub(super) fn leave(&mut self, is_retry: bool, bytes: usize, is_started: bool, took: Duration) {
-        self.held -= 1;
+        self.leased -= 1;
         self.started -= usize::from(is_started);
         self.retries -= usize::from(is_retry);
         self.bytes -= bytes;
@@ -118,11 +118,11 @@ mod tests {
         for (workers, expected) in [(4, 8), (1_000, 1_004)] {
             let mut window = Window::new(4..=1_004, 2_000);
             while fill(&mut window, 0) > 0 {
-                while window.started < window.held.min(workers) {
+                while window.started < window.leased.min(workers) {
                     window.start();
                 }
             }
-            assert_eq!(window.held, expected);
+            assert_eq!(window.leased, expected);
         }
     }
 

@@ -1,16 +1,9 @@
 -- Counting, parking and dead-lettering messages that failed. See ../README.md for the format.
 
--- name: touch_attempts
--- Runs before COMMIT at isolation levels above READ COMMITTED. There, `history` misses a dead letter that was stored
--- while the claim waited. Every such dead letter has an attempts row, and conflicting with a row outside the snapshot
--- causes a serialization failure.
-INSERT INTO {attempts} (message_id, consumer_name, attempts, last_failure)
-SELECT unnest({ids}::text[]), {consumer}, 0, ''
-ON CONFLICT DO NOTHING;
-
--- name: forget_attempts
--- Deletes the failed attempts of the messages that are about to commit.
-DELETE FROM {attempts} WHERE message_id = ANY ({ids}) AND consumer_name = {consumer};
+-- name: watermark
+-- Reads the watermark of the consumer $1, in microseconds since 1970. It follows the claims of messages that have a
+-- creation time. If it came first, a purge could raise the watermark and delete a claim in between.
+SELECT @to_epoch(watermark) FROM {consumers} WHERE consumer_name = $1;
 
 -- name: count_attempt
 -- Adds {failures} (0 or 1) and {starts} (1, 0 or -1) to a message's counts. A new row gets {first_starts}, which is
@@ -20,20 +13,17 @@ INSERT INTO {attempts} (message_id, consumer_name, attempts, starts, last_failur
 VALUES ($1, $2, {failures}, {first_starts}, COALESCE($3, ''))
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     attempts = {attempts}.attempts + {failures},
-    starts = GREATEST({attempts}.starts + {starts}, 0),
+    starts = @greatest({attempts}.starts + {starts}, 0),
     last_failure = COALESCE($3, {attempts}.last_failure),
-    last_failed_at = statement_timestamp()
-RETURNING attempts, starts;
+    last_failed_at = @now;
 
 -- name: park
--- Parks a message for $6 microseconds. An existing row is replaced only if it has ended.
+-- Parks a message for $10 microseconds. An existing row is replaced only if it has ended.
 -- $11 is its age in microseconds, which is 0 for a replay. $12 is 1 if its handler asked for the delay.
-INSERT INTO {messages} (message_id, consumer_name, source, headers, payload, next_attempt_at, message_type, created_at,
-    last_error, caused_by, delayed_since, requested_until)
-VALUES ($1, $2, $3, $4, $5, statement_timestamp() + $6 * interval '1 microsecond', $7,
-    to_timestamp($8 / 1e6), $9, $10,
-    CASE WHEN $11 > 0 THEN statement_timestamp() - $11 * interval '1 microsecond' END,
-    CASE WHEN $12 = 1 THEN statement_timestamp() + $6 * interval '1 microsecond' END)
+INSERT INTO {messages} (message_id, consumer_name, source, message_type, headers, payload, caused_by, created_at,
+    last_error, next_attempt_at, delayed_since, requested_until)
+VALUES ($1, $2, $3, $4, $5, $6, $7, @from_epoch($8), $9, @now_plus($10),
+    CASE WHEN $11 > 0 THEN @now_plus(-$11) END, CASE WHEN $12 = 1 THEN @now_plus($10) END)
 ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     source = excluded.source,
     headers = excluded.headers,
@@ -41,7 +31,7 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     message_type = excluded.message_type,
     created_at = excluded.created_at,
     caused_by = excluded.caused_by,
-    stored_at = statement_timestamp(),
+    stored_at = @now,
     next_attempt_at = excluded.next_attempt_at,
     claimed_at = NULL,
     claimed_by = NULL,
@@ -54,22 +44,20 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
     rerun = NULL,
     is_retry = 1,
     lost_leases = 0,
+    -- This comes last, because MySQL assigns from left to right, and checks the condition each time.
     status = 'pending'
 WHERE {messages}.status IN ('done', 'dead', 'stopped');
 
 -- name: dead_letter
--- Stores a dead letter, or reopens the one with the same entry key if {reopens}. After a new failure, that holds
+-- Stores a dead letter, or reopens the one with the same entry key if {reopens}. After a new failure, that is the case
 -- unless the entry has a later version's status or reason.
 -- For a copy that was not tried, it is that the entry was replayed or discarded.
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
-INSERT INTO {dead_letters} (message_id, consumer_name, entry_key, source, message_type,
-    handler, reason, failure, attempts, headers, payload, recipients, created_at, first_failed_at, tenant, cause, rerun,
-    caused_by)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, to_timestamp($13 / 1e6),
-    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2),
-        statement_timestamp()),
-    $14, $15, $16, $17)
+INSERT INTO {dead_letters} (message_id, consumer_name, source, message_type, headers, payload, caused_by, entry_key,
+    handler, reason, failure, attempts, recipients, tenant, cause, rerun, created_at, first_failed_at)
+VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, @from_epoch($17),
+    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), @now))
 ON CONFLICT (entry_key) DO UPDATE SET
     payload = CASE WHEN COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL
         THEN excluded.payload ELSE {dead_letters}.payload END,
@@ -80,10 +68,11 @@ ON CONFLICT (entry_key) DO UPDATE SET
     cause = excluded.cause,
     rerun = CASE WHEN excluded.reason = 'collision' THEN {dead_letters}.rerun ELSE excluded.rerun END,
     handler = excluded.handler,
-    attempts = GREATEST({dead_letters}.attempts, $9),
-    last_failed_at = statement_timestamp(),
+    attempts = @greatest({dead_letters}.attempts, $12),
+    last_failed_at = @now,
     erased_at = NULL,
     discarded_at = NULL,
     replayed_at = NULL,
+    -- On MySQL, this must come last too, and the changes that read `erased_at` must precede its own.
     status = 'open'
 WHERE {reopens};
