@@ -543,9 +543,7 @@ async fn describe_letters<Db: InboxDatabase>(
 ) -> Result<String, AdminError> {
     let mut shown = filter.clone();
     if let Some(text) = admin.dead_letters().cause_text(filter).await? {
-        // The rest is advice, or detail.
-        let first = text.split("; ").next().unwrap_or_default();
-        shown = shown.cause(format!("{first:.200}"));
+        shown = shown.cause(format!("{text:.200}"));
     }
     Ok(format!("{count} dead letter{} ({shown})", plural(count)))
 }
