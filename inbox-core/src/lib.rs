@@ -49,8 +49,8 @@ pub use tx::Tx;
 pub mod adapter {
     pub use crate::broker::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-        Gap, Peer, PublishError, PublishRisk, Publisher, Purpose, QueueDepth, Reservation, Settle,
-        SettleError, SettleToken, Source, SourceError,
+        Gap, Log, LogPosition, Peer, PublishError, PublishRisk, Publisher, Purpose, QueueDepth,
+        Reservation, Settle, SettleError, SettleToken, Source, SourceError,
     };
 }
 

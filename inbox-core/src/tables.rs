@@ -44,6 +44,10 @@ pub enum TableKind {
     Namespace,
     /// The migrations that have run. Defaults to `_inbox_migrations`.
     Migrations,
+    /// What each build reads from each of its sources. Defaults to `inbox_builds`.
+    Builds,
+    /// Where each consumer stands in its logs and schedules. Defaults to `inbox_positions`.
+    Positions,
 }
 
 impl TableKind {
@@ -63,6 +67,8 @@ impl TableKind {
         Self::Relay,
         Self::Namespace,
         Self::Migrations,
+        Self::Builds,
+        Self::Positions,
     ];
 
     /// Returns the default name, and the suffix that follows a prefix.
@@ -82,6 +88,8 @@ impl TableKind {
             Self::Relay => ("inbox_relay", "relay"),
             Self::Namespace => ("inbox_namespace", "namespace"),
             Self::Migrations => ("_inbox_migrations", "migrations"),
+            Self::Builds => ("inbox_builds", "builds"),
+            Self::Positions => ("inbox_positions", "positions"),
         }
     }
 }

@@ -194,8 +194,8 @@ pub mod adapter {
     #[doc(inline)]
     pub use inbox_core::adapter::{
         Assignment, BrokerInfo, Capabilities, ConsumerLimits, Deliveries, Delivery, Disposition,
-        Gap, Peer, PublishRisk, Purpose, QueueDepth, Reservation, Settle, SettleError, SettleToken,
-        Source, SourceError,
+        Gap, Log, LogPosition, Peer, PublishRisk, Purpose, QueueDepth, Reservation, Settle,
+        SettleError, SettleToken, Source, SourceError,
     };
 }
 

@@ -79,7 +79,6 @@ pub(crate) fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
 
 /// Quotes text for a command that an operator will paste. A type or an id comes from the producer, and can contain
 /// anything.
-#[cfg(feature = "admin")]
 pub(crate) fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-.:/".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {

@@ -262,6 +262,10 @@ pub struct ConsumerLimits {
     /// If acked messages return only when somebody rewinds or resends them, report no longer a
     /// [window](Capabilities::redelivery_window) than this.
     pub redelivery_window: Option<Duration>,
+    /// Whether a handler relies on the order of the source's messages. Defaults to `false`.
+    ///
+    /// If the broker cannot keep an order between several readers, let only one assignment read at a time.
+    pub needs_order: bool,
 }
 
 impl ConsumerLimits {
@@ -273,6 +277,7 @@ impl ConsumerLimits {
             max_timeout,
             max_attempts,
             redelivery_window: None,
+            needs_order: false,
         }
     }
 }

@@ -11,9 +11,10 @@ use super::capabilities::{BrokerInfo, Capabilities, ConsumerLimits};
 use super::delivery::Delivery;
 use super::depth::QueueDepth;
 use super::gap::Gap;
+use super::log::Log;
 use super::reservation::Reservation;
 use super::settle::Settle;
-use crate::error::BoxError;
+use super::source_error::SourceError;
 use crate::message::{Envelope, Place};
 
 /// A source of messages, such as a queue, topic or stream.
@@ -168,6 +169,50 @@ pub trait Source: std::any::Any + Send + Sync {
     /// In a name like `orders on kafka:a,b`, the part after `on` is compared as a
     /// [broker name](crate::adapter::Publisher::broker_name).
     fn queue_name(&self) -> Option<String> {
+        None
+    }
+
+    /// Names each queue that this source reads, in the form of [`queue_name`](Self::queue_name), which is the default.
+    ///
+    /// The inbox records what each build reads from them, and keeps messages for the consumers that a process lacks.
+    /// It does neither for a source that names no queue. The part before `on` identifies the queue, so it must keep
+    /// its wording, and must not contain an address.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(source: impl inbox_core::adapter::Source) {
+    /// println!("reading {}", source.queues().join(" and "));
+    /// # }
+    /// ```
+    fn queues(&self) -> Vec<String> {
+        Vec::from_iter(self.queue_name())
+    }
+
+    /// Returns the index of the one of [`queues`](Self::queues) that a message is from. Defaults to the first.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(source: impl inbox_core::adapter::Source, message: inbox_core::Envelope) {
+    /// let queue = source.queue_of(&message).map(|index| source.queues().remove(index));
+    /// # }
+    /// ```
+    fn queue_of(&self, message: &Envelope) -> Option<usize> {
+        let _ = message;
+        Some(0)
+    }
+
+    /// Returns the source's log, if its broker keeps acknowledged messages. Defaults to `None`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(source: impl inbox_core::adapter::Source) {
+    /// let can_rewind = source.log().is_some();
+    /// # }
+    /// ```
+    fn log(&self) -> Option<&dyn Log> {
         None
     }
 
@@ -357,33 +402,4 @@ pub trait Deliveries: Send {
     ///   messages, so that the others need not wait for a timeout. The process may exit as soon as the last call
     ///   returns, so do not leave this to a destructor or a background task.
     async fn stop(&mut self) {}
-}
-
-/// The error returned when a source cannot be opened or an assignment is lost.
-#[derive(thiserror::Error)]
-#[error("{what}")]
-pub struct SourceError {
-    what: String,
-    #[source]
-    source: Option<BoxError>,
-}
-
-crate::debug_as_display!(SourceError);
-
-impl SourceError {
-    /// Creates an error that describes the failed operation.
-    pub fn new(what: impl Into<String>) -> Self {
-        Self {
-            what: what.into(),
-            source: None,
-        }
-    }
-
-    /// Creates an error that describes the failed operation and has an underlying cause.
-    pub fn with_source(what: impl Into<String>, source: impl Into<BoxError>) -> Self {
-        Self {
-            what: what.into(),
-            source: Some(source.into()),
-        }
-    }
 }

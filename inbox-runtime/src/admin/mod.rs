@@ -30,10 +30,12 @@ mod outbox;
 mod overdue;
 mod partitions;
 mod pool;
+mod positions;
 #[cfg(not(test))]
 pub(crate) mod precompiled;
 mod purge;
 mod results;
+mod retire;
 mod role;
 mod scopes;
 mod status;
@@ -52,6 +54,7 @@ pub use messages::{Messages, RerunReport};
 pub use outbox::Outbox;
 pub use purge::Expired;
 pub use results::{BulkReport, Page, Progress, TableStats};
+pub use retire::Retirement;
 pub use role::{CanChange, Operator, ReadOnly, Role};
 pub use status::{ProcessState, ProcessStatus, Status};
 

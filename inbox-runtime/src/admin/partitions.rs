@@ -121,7 +121,7 @@ async fn start<Db: InboxDatabase>(
     session: &mut Session<Db>,
     consumer: &str,
 ) -> sqlx::Result<Option<SystemTime>> {
-    let now = Db::now(session.tx()).await?.max(SystemTime::now());
+    let now = session.now().await?.max(SystemTime::now());
     let mut records = session.consumers();
     let record = records.locked(consumer).await?;
     let (None, Some(period)) = (record.partitioned_from, record.partition_period) else {

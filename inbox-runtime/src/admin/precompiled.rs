@@ -90,6 +90,9 @@ async fn change_all<Db: InboxDatabase>(
     admin.reset_durability(text).await?;
     admin.reset_retention(text).await?;
     admin.release_claims(text).await?;
+    admin.accept_position(text).await?;
+    admin.count_kept(&super::Retirement::new(text)).await?;
+    admin.retire(&super::Retirement::new(text)).await?;
     admin.resume(text).await?;
     admin.start_partitioning(text).await?;
 

@@ -1,11 +1,10 @@
 //! The format of [`Source::queue_name`](inbox_core::adapter::Source::queue_name).
 //!
-//! Reports store these names, and other versions compare them. So unlike a message, an adapter's name for its queue must
+//! Reports and the records of builds store these names, and other versions compare them. So unlike a message, an adapter's name for its queue must
 //! keep its wording.
 
 const SEPARATOR: &str = " on ";
 
-#[allow(dead_code, reason = "only optional adapters use it")]
 pub(super) fn join(queue: &str, broker: &str) -> String {
     format!("{queue}{SEPARATOR}{broker}")
 }

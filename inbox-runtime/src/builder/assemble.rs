@@ -28,9 +28,9 @@ use crate::outbox::Relay;
 use crate::process::{Attempts, Registered, Sharing, Turnstiles};
 use crate::registry::ConsumerRecords;
 use crate::reports::Reporter;
-use crate::routing::{Route, Subscriber};
+use crate::routing::{Builds, Route, Subscriber};
 use crate::settings::{SourceConfig, SubscriptionCounter};
-use crate::sources::{BrokerReceiver, SourceChecks};
+use crate::sources::{BrokerReceiver, Positions, SourceChecks, Start};
 use crate::stored::Poller;
 
 /// The claim timeout when all other workers are waiting.
@@ -55,8 +55,10 @@ pub(super) fn assemble<Db: InboxDatabase>(
         let entries = config.routing_entries(&spec).into_iter();
         entries.map(move |entry| (spec, entry))
     });
+    let own_builds = config.build_records();
     let records = ConsumerRecords::new(
         entries.collect(),
+        own_builds.clone(),
         &config.settings.retention,
         &config.durability().required(),
         has_publisher,
@@ -87,6 +89,17 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let handlers = Vec::from_iter(subscribers.iter().map(|it| Arc::clone(&it.handler)));
     let route_of = |(name, source)| route(&config, name, source, &subscribers, &alerts);
     let mut routes = Vec::from_iter(config.all_sources().map(route_of));
+    for (route, (name, source)) in routes.iter_mut().zip(config.all_sources()) {
+        let (mut own, siblings): (Vec<_>, _) =
+            own_builds.iter().cloned().partition(|it| it.source == name);
+        let builds = own.pop().zip(source.broker.clone());
+        route.builds = builds.map(|(own, broker)| Arc::new(Builds::new(own, siblings, broker)));
+    }
+    let builds = Vec::from_iter(routes.iter().filter_map(|it| it.builds.clone()));
+    let accepts_failovers = config
+        .durability
+        .as_ref()
+        .is_some_and(|it| !it.has_standbys());
     let has_brokers = config.all_sources().map(|(_, it)| it.broker.is_some());
     let breakers = Breakers::new(
         config.settings.breaker,
@@ -118,6 +131,8 @@ pub(super) fn assemble<Db: InboxDatabase>(
             source,
             route: route.clone(),
             checks,
+            positions: Arc::new(Positions::new(accepts_failovers)),
+            start: Start::default(),
         });
     }
     let stop = CancellationToken::new();
@@ -176,6 +191,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
             interval,
             handlers.clone(),
             due.subscriptions(),
+            builds.clone(),
             receivers
                 .iter()
                 .filter_map(|it| Some((it.route.source.clone(), it.source.queue_name()?)))
@@ -194,7 +210,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         breakers,
     ));
     Some(Inbox {
-        poller: Some(Poller::new(Arc::clone(&dispatcher))),
+        poller: Some(Poller::new(Arc::clone(&dispatcher), builds)),
         processor: Processor::new(Arc::clone(&dispatcher), &routes, handlers.clone()),
         dispatcher,
         cx,
@@ -239,6 +255,7 @@ fn route<Db: InboxDatabase>(
         tenant_header: config.tenant_header(),
         recipients: recipients.iter().map(|spec| spec.consumer).collect(),
         subscribers,
+        builds: None,
         // The relay stores a local message without knowing the handlers, so nothing can drop it by its type.
         ignored: Arc::new(if source.is_local {
             BTreeSet::new()

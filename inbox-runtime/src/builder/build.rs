@@ -19,8 +19,8 @@ use crate::maintenance::{has_hooks, inspect, migrate_tables};
 use crate::observe::Clock;
 use crate::process::DEFAULT_MAX_ATTEMPTS;
 use crate::registry::{
-    DatabaseRisks, NotRegistered, broker_risks, check_broker, is_new_installation, record_broker,
-    recorded_namespace,
+    DatabaseRisks, NotRegistered, broker_risks, check_broker, is_new_installation, other_tables,
+    record_broker, recorded_namespace,
 };
 use crate::settings::{BrokerName, SourceConfig};
 use crate::sources::{PayloadLimit, SourceChecks};
@@ -86,6 +86,10 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
         if is_new {
             let risks = config.risks().at_startup(&config.pool, statements).await;
             problems.extend(risks.unwrap_or_else(|problem| vec![problem]));
+            if !config.has_separate_tables {
+                problems
+                    .extend(other_tables(&config.pool, statements, &config.build_records()).await);
+            }
             if let Some(publisher) = publisher {
                 problems.extend(broker_risks::refusal(publisher.as_ref(), INSPECT_TIMEOUT).await);
             }
@@ -159,6 +163,7 @@ pub(super) async fn build<Db: InboxDatabase>(config: Config<Db>) -> Result<Inbox
     }
     for receiver in &mut inbox.receivers {
         receiver.checks.apply_records(&records);
+        receiver.positions.apply_records(&records);
     }
     inbox.dispatcher.apply_records(records, read_at);
     Ok(inbox)
@@ -260,7 +265,7 @@ fn source_checks<Db: InboxDatabase>(
         max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS),
     );
     limits.redelivery_window = config.redelivery_window_of(name, source);
-    SourceChecks {
+    let mut checks = SourceChecks {
         source: name.to_owned(),
         limits,
         handlers,
@@ -276,7 +281,11 @@ fn source_checks<Db: InboxDatabase>(
             limited_by: inspection.max_payload.1,
         }),
         warned: Vec::new(),
-    }
+    };
+    let capabilities = source.broker.as_ref().map(|it| it.capabilities());
+    checks.limits.needs_order =
+        capabilities.is_some_and(|it| checks.ordered_handler(&it).is_some());
+    checks
 }
 
 /// Returns the broker's settings, or the source's default capabilities if the broker is unavailable.

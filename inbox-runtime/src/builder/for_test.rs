@@ -38,6 +38,7 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         replace_sources(config, broker);
         config.tables = config.tables.clone().prefix(prefix);
         config.migrate = true;
+        config.has_separate_tables = true;
         config.checks_broker = false;
         config.durability = Some(Durability::primary());
         config.settings.retention.purge = None;

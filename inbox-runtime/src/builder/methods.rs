@@ -440,6 +440,25 @@ impl<Db: InboxDatabase> InboxBuilder<Db> {
         self
     }
 
+    /// Declares that this inbox's tables are meant to be separate from others that have its consumers and queues.
+    ///
+    /// By default, the first [`build`](Self::build) on new tables fails if it can read such other tables, because the new
+    /// ones lack their claims. The usual cause is a changed `search_path` or [prefix](Self::tables). Call this if the
+    /// queues only have the same name, like the webhook paths of tenants that each have a schema.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_runtime::schema::Tables;
+    /// # fn example<Db: inbox_runtime::InboxDatabase>(builder: inbox_runtime::InboxBuilder<Db>) {
+    /// let builder = builder.tables(Tables::default().schema("tenant_b")).separate_tables();
+    /// # }
+    /// ```
+    pub const fn separate_tables(mut self) -> Self {
+        self.config.has_separate_tables = true;
+        self
+    }
+
     /// Sets the number of workers. Defaults to 4. On SQLite, the default and the maximum are 1.
     ///
     /// Each worker runs one transaction at a time, and holds a connection only for that.

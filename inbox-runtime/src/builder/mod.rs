@@ -8,6 +8,7 @@ mod for_test;
 mod loaded;
 mod manifest;
 mod methods;
+mod record;
 mod values;
 
 pub use build::BuildError;

@@ -54,6 +54,8 @@ pub(super) struct Config<Db: InboxDatabase> {
     pub(super) ignored: BTreeSet<String>,
     pub(super) tables: Tables,
     pub(super) migrate: bool,
+    /// Whether other inbox tables may have this build's consumers and queues.
+    pub(super) has_separate_tables: bool,
     /// `None` selects the namespace in the database.
     pub(super) namespace: Option<String>,
     pub(super) concurrency: Option<usize>,
@@ -101,6 +103,7 @@ impl<Db: InboxDatabase> Config<Db> {
             ignored: BTreeSet::new(),
             tables: Tables::default(),
             migrate: false,
+            has_separate_tables: false,
             namespace: None,
             concurrency: None,
             consumer_concurrency: IndexMap::new(),

@@ -23,11 +23,15 @@ pub(crate) use self::rate_limits::{LimitReply, LimitRequest, Queued, RateLimit, 
 pub(crate) use self::sessions::{SessionLimits, SessionPurpose, SessionSlot, Sessions};
 pub(crate) use self::tasks::{is_busy, is_outage};
 use crate::barrier::{Barrier, try_commit};
-use crate::connection::{STATEMENT_LIMIT, read_consumers, timed_out, with_timeout};
-use crate::db::{Begin, ConsumerRow, InboxDatabase, Session, SessionConfig};
+use crate::connection::{STATEMENT_LIMIT, read, read_consumers, timed_out, with_timeout};
+use crate::db::{
+    Begin, BuildRecords, BuildRows, ConsumerRow, InboxDatabase, Session, SessionConfig,
+};
 use crate::observe::{AlertDetail, AlertKind, Clock, FailPointHook, Monitor, Traces};
 use crate::settings::Settings;
 use crate::task::timeout;
+use futures_util::future::BoxFuture;
+use std::time::SystemTime;
 
 const POOL_WAIT: Duration = Duration::from_millis(250);
 
@@ -122,6 +126,51 @@ impl<Db: InboxDatabase> Context<Db> {
     pub(crate) async fn consumer_records(&self) -> sqlx::Result<Vec<ConsumerRow>> {
         let reading = read_consumers::<Db>(&self.pool, self.session_config.statements());
         with_timeout(STATEMENT_LIMIT, "reading the consumer records", reading).await
+    }
+
+    /// Reads the records of all builds, on a connection of its own.
+    pub(crate) async fn build_records(&self) -> sqlx::Result<BuildRecords> {
+        let reading = read(
+            &self.pool,
+            self.session_config.statements(),
+            |conn, statements| {
+                Box::pin(async move { BuildRows::<Db>::new(conn, *statements).all().await })
+            },
+        );
+        with_timeout(STATEMENT_LIMIT, "reading the builds' records", reading).await
+    }
+
+    /// Reads the database's clock.
+    pub(crate) async fn now(&self) -> sqlx::Result<SystemTime> {
+        let reading = read(&self.pool, self.session_config.statements(), |conn, _| {
+            Box::pin(Db::now(conn))
+        });
+        with_timeout(STATEMENT_LIMIT, "reading the time", reading).await
+    }
+
+    /// Runs a short transaction of a background task. The second parameter of `write` only bounds its borrows.
+    pub(crate) async fn transact<'a, T: Send + 'a>(
+        &'a self,
+        what: &'static str,
+        write: impl for<'s> FnOnce(&'s mut Session<Db>, &'s &'a ()) -> BoxFuture<'s, sqlx::Result<T>>
+        + Send
+        + 'a,
+    ) -> sqlx::Result<T> {
+        let _turn = self.write_permit().await;
+        let mut session = self.open_session().await?;
+        let writing = async {
+            session.begin(&self.begin).await?;
+            let result = write(&mut session, &&()).await?;
+            session.commit().await?;
+            session.release().await;
+            Ok(result)
+        };
+        with_timeout(
+            STATEMENT_LIMIT.saturating_add(self.settings.claim_timeout),
+            what,
+            writing,
+        )
+        .await
     }
 
     /// Wakes the relay for the messages that a handler has committed.

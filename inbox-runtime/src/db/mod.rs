@@ -45,6 +45,8 @@ mod values;
 mod worker;
 
 #[cfg(feature = "admin")]
+pub(crate) use admin::retire::KeptRows;
+#[cfg(feature = "admin")]
 pub(crate) use admin::{
     address::{address, read_server_name},
     audit::AuditRows,
@@ -81,6 +83,7 @@ pub(crate) use startup::inspect::{Finding, InspectOptions, Inspection, Severity}
 pub use startup::migrate::MigrationError;
 pub(crate) use startup::migrate::migrations;
 pub(crate) use startup::trial::trial_claim;
+pub(crate) use tables::builds::{BuildRecords, BuildRows};
 pub(crate) use tables::claim::{AttemptCounts, ExistingClaim, FoundClaim, Head, StoredAs, Won};
 pub use tables::claim::{Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, HistoryLookup};
 pub(crate) use tables::consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
@@ -88,6 +91,9 @@ pub(crate) use tables::dead_letters::DeadLetterRows;
 pub(crate) use tables::erase::Erasable;
 pub use tables::filter::{DeadLetterState, Filter};
 pub(crate) use tables::holds::{CatchUp, Holds};
+#[cfg(feature = "cron")]
+pub(crate) use tables::marks::ScheduleMark;
+pub(crate) use tables::marks::{LogMark, MarkRows, Marks, Offset};
 pub(crate) use tables::namespace::{create_namespace, read_namespace};
 pub(crate) use tables::outbox::{
     DueFilter, OutboxKind, OutboxMessage, OutboxPoll, OutboxPosition, OutboxRows, PublishOutcome,
@@ -108,6 +114,9 @@ pub(crate) use tables::stored::{
 };
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::blocking_session::BlockingSession;
+pub(crate) use values::build::{
+    BuildRecord, QueueName, RecordedFormat, RecordedPlace, RecordedSubscription,
+};
 pub use values::content::Content;
 pub(crate) use values::content::{Difference, Received};
 pub(crate) use values::dead_letter::INVENTORY;

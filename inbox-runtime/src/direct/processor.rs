@@ -349,6 +349,8 @@ impl<Db: InboxDatabase> Call<'_, Db> {
                 let group = Group::new(handler, once((message, id)), false, None, may_start);
                 process::process(&mut self.conn, group, &mut NoLookahead, &|_| None).await[0]
             }
+            // Only a source with a queue has other builds.
+            Target::Absent(_) => Err(Retry::REQUEUE),
             Target::Unidentified(_, why) | Target::Unrouted(why) => {
                 let text = self.explain(handler, why);
                 route

@@ -73,6 +73,7 @@ fn first_order<Db: InboxDatabase>(
     };
     let blocks = match target {
         _ if !row.kind.may_block_key() => false,
+        Target::Absent(_) => false,
         Target::Handler { subscriber, .. } | Target::Unidentified(subscriber, _) => {
             asks_to_block(&subscriber.handler)
         }
@@ -100,9 +101,15 @@ impl<Db: InboxDatabase> Job<Db> {
             Origin::Broker(_) => false,
             Origin::Sender(_) | Origin::Call { .. } => origin.is_redelivered(),
         };
-        let key = target
-            .subscriber()
-            .and_then(|it| route.ordering_key(received.envelope(), target.id(), it));
+        let key = match target.absent() {
+            Some(absent) => absent
+                .identity
+                .as_ref()
+                .and_then(|it| Some(it.ordering_key.as_deref()?.into())),
+            None => target
+                .subscriber()
+                .and_then(|it| route.ordering_key(received.envelope(), target.id(), it)),
+        };
         let ordering_key = key.as_deref().map(OrderingKey::of);
         let mut progress = MessageProgress::default();
         progress.order = first_order(&route, origin, &target, key.as_deref());
@@ -212,18 +219,23 @@ impl<Db: InboxDatabase> Job<Db> {
     /// Returns `true` if the job's source waits for a write that needs no handler: storing or dead-lettering it.
     pub(super) fn skips_workers(&self) -> bool {
         (self.is_to_be_stored() && !self.shares_order_with_inline())
-            || (self.target.id().is_none() && self.row().is_none())
+            || (self.target.id().is_none()
+                && self.target.absent().is_none()
+                && self.row().is_none())
     }
 
-    /// Returns `true` if the job is for a stored handler or is parked behind other rows, and is not in the database yet.
+    /// Returns `true` if the job is not in the database yet, and is for a stored handler or an absent consumer, or is
+    /// parked behind other rows.
     pub(super) fn is_to_be_stored(&self) -> bool {
         let is_stored = self.target.handler().is_some_and(|it| it.spec.is_stored());
-        (is_stored && self.is_new()) || matches!(self.progress.order, Order::Parks { .. })
+        (is_stored && self.is_new())
+            || matches!(self.target, Target::Absent(_))
+            || matches!(self.progress.order, Order::Parks { .. })
     }
 
     /// Returns `true` if an inline handler of its consumer may have an earlier delivery of its key in the queue.
     pub(super) fn shares_order_with_inline(&self) -> bool {
-        let consumer = self.target.handler().map(|it| it.spec.consumer);
+        let consumer = self.target.consumer();
         let mut ordered = self.route.ordered_handlers();
         self.ordering_key.is_some()
             && self.row().is_none()
@@ -334,8 +346,11 @@ impl<Db: InboxDatabase> Job<Db> {
 
 impl<Db: InboxDatabase> Ordered for Job<Db> {
     fn lane(&self) -> usize {
-        let of_row = || {
-            let consumer = &self.row()?.consumer;
+        let by_name = || {
+            let consumer = self
+                .target
+                .consumer()
+                .or(self.row().map(|it| &*it.consumer))?;
             self.route
                 .subscribers
                 .iter()
@@ -344,7 +359,7 @@ impl<Db: InboxDatabase> Ordered for Job<Db> {
         // A delivery without a handler enters the queue only to be settled, which any lane can do.
         self.target
             .subscriber()
-            .or_else(of_row)
+            .or_else(by_name)
             .map_or(0, |it| it.lane)
     }
 

@@ -197,7 +197,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     }
 
     /// Begins a transaction without claims.
-    pub(super) async fn open_transaction(&mut self) -> Result<Session<Db>, Retry> {
+    pub(crate) async fn open_transaction(&mut self) -> Result<Session<Db>, Retry> {
         let mut session = self.session().await?;
         statement("BEGIN", session.begin(&self.cx.begin)).await?;
         Ok(session)

@@ -9,19 +9,22 @@ use inbox_core::__internal::{ErrorClass, HandlerSpec};
 use indexmap::IndexMap;
 
 use super::id_rules::{IdChange, Rules};
+use super::owners::foreign_consumers;
+use super::receiving;
 use super::relay::DeclaredRelay;
-use super::renames::Signature;
+use super::renames::{Handover, Rename, Signature, by_queue};
 use super::usage::{of_predecessor, replace_unused};
-use crate::connection::{STATEMENT_LIMIT, with_timeout};
+use crate::connection::with_timeout;
 use crate::context::Context;
 use crate::db::{
-    ConsumerRow, FailureText, InboxDatabase, Owner, RecordedRetention, Standbys, period_start,
+    BuildRecord, BuildRecords, ConsumerRow, FailureText, InboxDatabase, Owner, RecordedRetention,
+    Standbys, period_start,
 };
 use crate::log_limit::log_limited;
 use crate::log_mask::masked;
 use crate::maintenance::partitions;
-use crate::observe::{AlertDetail, AlertKind, Monitor, Subject};
-use crate::settings::{Partitions, Retention, RoutingEntry};
+use crate::observe::{AlertDetail, AlertKind, Condition, Monitor, Subject};
+use crate::settings::{Partitions, Retention, RoutingEntry, Subscription};
 use crate::wording::format_duration;
 
 /// How often a running process compares the rows with its configuration. This records its retention again after
@@ -34,10 +37,15 @@ const ALERT_LIFETIME: Duration = REFRESH_INTERVAL.saturating_mul(5);
 /// How soon a write that failed is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long a start or a stop tries to update the holds on claims.
+const RECEIVING_LIMIT: Duration = Duration::from_secs(1);
+
 /// The values that this process records for one consumer.
 #[derive(Default)]
 struct Declared {
     id_rules: Rules,
+    /// Includes those of a process that only works on stored messages.
+    subscriptions: Vec<Subscription>,
     signatures: BTreeSet<Signature>,
     retention: RecordedRetention,
     standbys: Standbys,
@@ -63,6 +71,7 @@ impl From<sqlx::Error> for NotRegistered {
 
 pub(crate) struct ConsumerRecords {
     by_name: BTreeMap<String, Declared>,
+    builds: Vec<BuildRecord>,
     relay: Option<DeclaredRelay>,
     /// Whether the last attempt to update the rows succeeded.
     is_written: bool,
@@ -71,6 +80,7 @@ pub(crate) struct ConsumerRecords {
 impl ConsumerRecords {
     pub(crate) fn new(
         handlers: Vec<(HandlerSpec, RoutingEntry)>,
+        builds: Vec<BuildRecord>,
         retention: &Retention,
         standbys: &Standbys,
         has_publisher: bool,
@@ -79,6 +89,7 @@ impl ConsumerRecords {
         let mut all = BTreeMap::<_, Declared>::new();
         for (spec, entry) in handlers {
             let declared = all.entry(entry.subscription.consumer.clone()).or_default();
+            declared.subscriptions.push(entry.subscription.clone());
             // A process that only works on stored messages has not checked its retention against any source.
             if entry.id_rule.is_some() {
                 declared.retention.processed = whole_seconds(retention.processed);
@@ -97,6 +108,7 @@ impl ConsumerRecords {
         }
         Self {
             by_name: all,
+            builds,
             relay: has_publisher.then(|| DeclaredRelay {
                 retention: whole_seconds(retention.sent),
                 standbys: standbys.clone(),
@@ -114,7 +126,9 @@ impl ConsumerRecords {
     ) -> Result<Vec<ConsumerRow>, NotRegistered> {
         let mut rows = cx.consumer_records().await?;
         self.check_created_at(&rows)?;
-        let renames = self.renames(cx, &rows).boxed().await;
+        let builds = cx.build_records().await?;
+        let mut renames = self.renames(cx, &rows, &builds).boxed().await;
+        renames.extend(foreign_consumers(&self.builds, &builds, &rows));
         if !renames.is_empty() {
             return Err(NotRegistered::IdsChanged(renames));
         }
@@ -161,37 +175,95 @@ impl ConsumerRecords {
         Ok(rows)
     }
 
-    /// Describes each new consumer that has a handler of a recorded one that is in use, and that this process lacks.
+    /// Describes each consumer that takes over messages from a recorded one that is in use.
     async fn renames<Db: InboxDatabase>(
         &self,
         cx: &Context<Db>,
         rows: &[ConsumerRow],
+        builds: &BuildRecords,
     ) -> Vec<String> {
-        let absent = Vec::from_iter(
-            rows.iter()
-                .filter(|row| !self.by_name.contains_key(&row.name)),
-        );
+        let all = self.by_name.values().flat_map(|it| &it.subscriptions);
+        let sources = BTreeSet::from_iter(all.filter_map(|it| it.source.as_deref()));
         let mut refused = Vec::new();
-        for (name, declared) in &self.by_name {
-            let (record, rules) = (
-                rows.iter().find(|row| row.name == *name),
+        for (new, declared) in &self.by_name {
+            let (others, rules) = (
+                || rows.iter().filter(|row| row.name != *new),
                 &declared.id_rules,
             );
-            let is_new = record.is_none_or(ConsumerRow::has_no_id_rules);
-            if !is_new || absent.iter().any(|old| old.has_accepted(rules)) {
+            let record = rows.iter().find(|row| row.name == *new);
+            // A record that cannot be read is refused as a change of the id rules.
+            let Some(had) = record.map_or(Some(Rules::new()), ConsumerRow::routing_entries) else {
+                continue;
+            };
+            if others().any(|old| old.has_accepted(rules)) {
                 continue;
             }
-            for old in &absent {
-                if let Some(mut rename) = old.rename_to(name, &declared.signatures, rules)
+            for old in others() {
+                let mut handovers = old.by_function(&declared.signatures);
+                handovers.extend(by_queue(&old.name, new, &self.builds, builds));
+                let remaining = self
+                    .by_name
+                    .get(&old.name)
+                    .map_or(&[][..], |it| &it.subscriptions);
+                let is_new = |handover: &Handover<'_>| {
+                    let mut takers = had.iter().map(|it| &it.subscription).chain(remaining);
+                    !takers.any(|it| handover.is_taken_by(it, &sources))
+                };
+                if let Some(handover) = handovers.into_iter().find(is_new)
                     && let Some(usage) = of_predecessor(cx, old, rules).await
                 {
-                    rename.usage = usage;
-                    refused.push(rename.to_string());
+                    let old = &old.name;
+                    refused.push(
+                        Rename {
+                            old,
+                            new,
+                            handover,
+                            rules,
+                            usage,
+                        }
+                        .to_string(),
+                    );
                     break;
                 }
             }
         }
         refused
+    }
+
+    /// Returns the consumers that get messages from all their sources in this process.
+    fn receiving(&self, monitor: &Monitor) -> Vec<&str> {
+        let health = monitor.health();
+        let is_stopped = |name: &str, subscription: &Subscription| {
+            let source = subscription.source.as_ref();
+            let mut conditions = health.sources.iter().filter(|(it, _)| Some(it) == source);
+            conditions.any(|(_, it)| matches!(it, Condition::Down { .. }))
+                || health.alerts.iter().any(|it| {
+                    matches!(it.kind, AlertKind::BreakerOpen | AlertKind::SourceHeld)
+                        && (it.subject.source.as_ref() == source
+                            || it.subject.consumer.as_deref() == Some(name))
+                })
+        };
+        let receiving = self.by_name.iter().filter(|(name, it)| {
+            !it.id_rules.is_empty() && !it.subscriptions.iter().any(|it| is_stopped(name, it))
+        });
+        receiving.map(|(name, _)| name.as_str()).collect()
+    }
+
+    /// Records who is receiving at a start or a stop without reports, which may come before the first refresh.
+    async fn record_receiving<Db: InboxDatabase>(&self, cx: &Context<Db>) {
+        let recording = async {
+            let rows = cx.consumer_records().await?;
+            receiving::record(cx, &rows, &self.receiving(&cx.monitor)).await
+        };
+        if cx.settings.report_interval.is_none()
+            && let Err(error) =
+                with_timeout(RECEIVING_LIMIT, "recording the holds", recording).await
+        {
+            tracing::debug!(
+                error = masked(&error),
+                "the holds on claims were not updated"
+            );
+        }
     }
 
     fn check_created_at(&self, rows: &[ConsumerRow]) -> Result<(), NotRegistered> {
@@ -287,6 +359,7 @@ impl ConsumerRecords {
     pub(crate) async fn run<Db: InboxDatabase>(mut self, cx: Arc<Context<Db>>) {
         let [mut of_records, mut of_partitions] =
             ["consumer records", "partitions"].map(|it| cx.task_health(it));
+        self.record_receiving(&cx).await;
         loop {
             let refreshing = async {
                 let interval = if self.is_written {
@@ -308,10 +381,10 @@ impl ConsumerRecords {
                 self.write(&cx, &mut rows, false).await?;
                 let created = self.create_partitions(&cx, &rows).await;
                 cx.record_run(&mut of_partitions, &created);
-                Ok::<_, sqlx::Error>(())
+                receiving::record(&cx, &rows, &self.receiving(&cx.monitor)).await
             };
             let Some(result) = cx.unless_stopped(refreshing).await else {
-                return;
+                return self.record_receiving(&cx).await;
             };
             cx.record_run(&mut of_records, &result);
             self.is_written = result.is_ok();
@@ -344,36 +417,32 @@ impl ConsumerRecords {
         if self.by_name.iter().all(is_current) {
             return Ok(());
         }
-        let _turn = cx.write_permit().await;
-        let mut session = cx.open_session().await?;
-        let writing = async {
-            session.begin(&cx.begin).await?;
-            let mut table = session.consumers();
-            // In the order of their names, so that processes that start together cannot deadlock.
-            for name in self.by_name.keys() {
-                table.lock(name).await?;
-            }
-            *rows = table.all().await?;
-            for row in &mut *rows {
-                if let Some(declared) = self.by_name.get(&row.name) {
-                    table.update(&declared.merged_into(row)).await?;
-                    // A process that is already running may have uncommitted claims.
-                    if is_starting
-                        && row.has_no_id_rules()
-                        && let Some(from) = declared.first_partition(row)
-                        && table.newest_claim(&row.name).await?.is_none()
-                    {
-                        table.partition_from(&row.name, from).await?;
-                        row.partitioned_from = Some(from);
+        let writing = cx.transact("writing the consumer records", |session, _| {
+            Box::pin(async move {
+                let mut table = session.consumers();
+                // In the order of their names, so that processes that start together cannot deadlock.
+                for name in self.by_name.keys() {
+                    table.lock(name).await?;
+                }
+                *rows = table.all().await?;
+                for row in &mut *rows {
+                    if let Some(declared) = self.by_name.get(&row.name) {
+                        table.update(&declared.merged_into(row)).await?;
+                        // A process that is already running may have uncommitted claims.
+                        if is_starting
+                            && row.has_no_id_rules()
+                            && let Some(from) = declared.first_partition(row)
+                            && table.newest_claim(&row.name).await?.is_none()
+                        {
+                            table.partition_from(&row.name, from).await?;
+                            row.partitioned_from = Some(from);
+                        }
                     }
                 }
-            }
-            session.commit().await?;
-            session.release().await;
-            Ok(())
-        };
-        let limit = STATEMENT_LIMIT.saturating_add(cx.settings.claim_timeout);
-        with_timeout(limit, "writing the consumer records", writing).await
+                Ok(())
+            })
+        });
+        writing.await
     }
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct ProcessReport {
     pub(crate) leases: Vec<Subscriptions>,
     /// The [queue name](inbox_core::adapter::Source::queue_name) of each source that has one.
     pub(crate) queues: IndexMap<String, String>,
+    /// The subscriptions of other builds for which the process keeps messages.
+    pub(crate) keeps: BTreeSet<Subscription>,
 }
 
 impl ProcessReport {

@@ -28,6 +28,7 @@ use crate::log_limit::log_limited;
 use crate::maintenance::turn::{Turn, take_turn, write_reports};
 use crate::observe::{Condition, Subject};
 use crate::process::Registered;
+use crate::routing::Builds;
 use crate::task::timeout;
 
 /// The number of reports between table measurements. It is stretched so that measuring takes at most 1% of the time.
@@ -43,6 +44,7 @@ pub(crate) struct Reporter<Db: InboxDatabase> {
     cx: Arc<Context<Db>>,
     interval: Duration,
     handlers: Vec<Arc<Registered<Db>>>,
+    builds: Vec<Arc<Builds>>,
     /// The report as of the start. Only some of its parts change.
     report: ProcessReport,
     created_at: Instant,
@@ -62,6 +64,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         interval: Duration,
         handlers: Vec<Arc<Registered<Db>>>,
         leases: Vec<Subscriptions>,
+        builds: Vec<Arc<Builds>>,
         queues: IndexMap<String, String>,
     ) -> Self {
         let inline = handlers
@@ -89,6 +92,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 ..ProcessReport::default()
             },
             handlers,
+            builds,
             created_at: Instant::now(),
             window: Mutex::default(),
         }
@@ -236,6 +240,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             namespace: Some(self.cx.session_config.namespace().to_owned()),
             has_relay: self.cx.without_publisher.is_none(),
             alerts: self.cx.monitor.alerts().all(),
+            keeps: self.builds.iter().flat_map(|it| it.absent()).collect(),
             ..report
         }
     }

@@ -12,6 +12,7 @@ use inbox_core::{Envelope, MessageId, Place};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::builds::Builds;
 use crate::db::{Content, InboxDatabase, Recipients};
 use crate::log_mask::masked;
 use crate::observe::Counters;
@@ -47,6 +48,8 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) subscribers: Vec<Arc<Subscriber<Db>>>,
     /// The consumers that get a row for a message that cannot be routed yet.
     pub(crate) recipients: Recipients,
+    /// `None` if the source names no queue.
+    pub(crate) builds: Option<Arc<Builds>>,
     /// The types that are acknowledged without a handler.
     pub(crate) ignored: Arc<BTreeSet<String>>,
     /// Whether a new delivery of any other type is acknowledged without a handler too.
@@ -84,6 +87,7 @@ impl<Db: InboxDatabase> Route<Db> {
             tenant_header: self.tenant_header.clone(),
             subscribers: self.subscribers.clone(),
             recipients: self.recipients.clone(),
+            builds: self.builds.clone(),
             ignored: Arc::clone(&self.ignored),
             ignores_unknown_types: self.ignores_unknown_types,
             is_unordered: self.is_unordered,

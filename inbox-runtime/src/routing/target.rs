@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use inbox_core::{Envelope, MessageId, Place};
 use smallvec::SmallVec;
 
+use super::absent::Absent;
 use super::route::{Route, Subscriber};
 use crate::db::{FailureText, InboxDatabase, LeasedRow, Received, RowKind};
 use crate::process::{Connection, Invalid, Message, Outcome, Registered, dead_letter_invalid};
@@ -24,6 +25,8 @@ pub(crate) enum Target<Db: InboxDatabase> {
     Unidentified(Arc<Subscriber<Db>>, Box<Invalid>),
     /// No handler takes the message.
     Unrouted(Box<Invalid>),
+    /// Another build has a subscription that this process lacks, so the message is kept for it.
+    Absent(Box<Absent>),
 }
 
 /// The targets of one message. It has none only if its type is ignored.
@@ -39,8 +42,20 @@ impl<Db: InboxDatabase> Target<Db> {
             Self::Handler { subscriber, .. } | Self::Unidentified(subscriber, _) => {
                 Some(subscriber)
             }
-            Self::Unrouted(_) => None,
+            Self::Unrouted(_) | Self::Absent(_) => None,
         }
+    }
+
+    pub(crate) fn absent(&self) -> Option<&Absent> {
+        match self {
+            Self::Absent(absent) => Some(absent),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn consumer(&self) -> Option<&str> {
+        let absent = || Some(&*self.absent()?.subscription.consumer);
+        self.handler().map(|it| it.spec.consumer).or_else(absent)
     }
 
     /// Returns who takes the message and under which id, or why nobody can.
@@ -48,6 +63,9 @@ impl<Db: InboxDatabase> Target<Db> {
         match self {
             Self::Handler { subscriber, id, .. } => Ok((Arc::clone(subscriber), id.clone())),
             Self::Unidentified(_, why) | Self::Unrouted(why) => Err(Invalid::clone(why)),
+            Self::Absent(_) => Err(Invalid::NoHandler(
+                "this process lacks the subscription".to_owned(),
+            )),
         }
     }
 
@@ -58,7 +76,7 @@ impl<Db: InboxDatabase> Target<Db> {
     pub(crate) const fn id(&self) -> Option<&MessageId> {
         match self {
             Self::Handler { id, .. } => Some(id),
-            Self::Unidentified(..) | Self::Unrouted(_) => None,
+            Self::Unidentified(..) | Self::Unrouted(_) | Self::Absent(_) => None,
         }
     }
 }
@@ -77,10 +95,26 @@ impl<Db: InboxDatabase> Route<Db> {
                     .collect()
             }
         };
+        self.add_absent(received, row, &mut targets);
         if targets.is_empty() {
             targets.extend(self.without_handler(envelope, row.is_none()));
         }
         targets
+    }
+
+    /// Adds the consumers that another build has for a message that is being routed, and that have no row for it.
+    fn add_absent(&self, received: &Received, row: Option<&LeasedRow>, targets: &mut Targets<Db>) {
+        let recipients = match row.map(|row| &row.kind) {
+            None => None,
+            Some(RowKind::Unrouted(_, recipients)) => Some(recipients),
+            Some(_) => return,
+        };
+        let Some(builds) = &self.builds else { return };
+        for absent in builds.absent_for(received) {
+            if recipients.is_none_or(|it| !it.reaches(&absent.subscription.consumer)) {
+                targets.push(Target::Absent(Box::new(absent)));
+            }
+        }
     }
 
     /// Counts and identifies a delivery for one of the subscribers that take its type.

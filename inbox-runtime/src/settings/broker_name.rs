@@ -3,6 +3,7 @@
 use inbox_core::adapter::Publisher;
 
 use crate::brokers::queue_name;
+use crate::db::QueueName;
 
 /// Starts a recorded name that the user gave.
 const GIVEN: &str = "named:";
@@ -51,6 +52,23 @@ pub(crate) fn is_same_queue(one: &str, other: &str) -> bool {
 }
 
 /// Compares two results of [`Publisher::broker_name`].
+/// Splits one of [`Source::queues`](inbox_core::adapter::Source::queues).
+pub(crate) fn split_queue(text: &str) -> QueueName {
+    let (name, broker) = queue_name::split(text).unzip();
+    QueueName {
+        name: name.unwrap_or(text).to_owned(),
+        // An endpoint from a provider has no nodes in its name.
+        broker: broker
+            .filter(|it| nodes(it).next().is_some())
+            .map(str::to_owned),
+    }
+}
+
+/// Returns whether two queues are on the same broker, or `None` if that is unknown.
+pub(crate) fn share_a_broker(one: &QueueName, other: &QueueName) -> Option<bool> {
+    Some(share_a_node(one.broker.as_ref()?, other.broker.as_ref()?))
+}
+
 fn share_a_node(one: &str, other: &str) -> bool {
     one == other || nodes(one).any(|node| nodes(other).any(|it| it == node))
 }

@@ -14,7 +14,7 @@ mod subscription;
 use std::time::Duration;
 
 pub use self::breaker::CircuitBreaker;
-pub(crate) use self::broker_name::{BrokerName, is_same_queue};
+pub(crate) use self::broker_name::{BrokerName, is_same_queue, share_a_broker, split_queue};
 pub use self::durability::Durability;
 pub(crate) use self::format::Format;
 pub use self::rate::Rate;

@@ -171,8 +171,8 @@ impl SourceConfig {
     /// [counted](crate::monitor::Counts::ignored), and nothing is stored. A message whose type is missing or unreadable
     /// is still dead-lettered, and a stored, parked or replayed message is never dropped.
     ///
-    /// **A process without a handler drops that handler's messages,** as during a deploy or after a rollback. So does a
-    /// typo in `on`. See [Changing a message's shape](crate::guide::formats#changing-a-messages-shape).
+    /// Messages are still [kept](crate::guide::deploying#adding-and-removing-subscriptions) for another build that takes
+    /// them. **A type that no build has ever taken is dropped,** as with a typo in the `on` of a new handler.
     ///
     /// `build()` rejects this for a local source. On NATS, where a message without a
     /// type otherwise has its subject as one, you must also call [`message_type`](Self::message_type).

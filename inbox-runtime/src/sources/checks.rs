@@ -12,7 +12,7 @@ use crate::task::timeout;
 use crate::wording::{format_duration, place};
 
 /// How much longer than the redelivery window a claim is kept, to allow for clock skew and messages in transit.
-const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
+pub(super) const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 /// These checks run in `build()` and whenever the source opens, because a broker may start late or be reconfigured.
 #[derive(Debug, Clone)]
@@ -136,13 +136,18 @@ impl SourceChecks {
         self.specs().all(|spec| spec.created_at.is_some())
     }
 
+    /// Returns a handler that relies on the broker's order.
+    pub(crate) fn ordered_handler(&self, capabilities: &Capabilities) -> Option<&HandlerSpec> {
+        let has_key = |spec: &&HandlerSpec| spec.order_by.is_some() || capabilities.orders_by_key;
+        self.specs().find(has_key).filter(|_| self.needs_order)
+    }
+
     /// The messages of a key run in the order in which they arrive, which must be the producer's.
     fn check_order(&self, capabilities: &Capabilities) -> Option<String> {
-        if capabilities.redelivers_in_order || !self.needs_order {
+        if capabilities.redelivers_in_order {
             return None;
         }
-        let has_key = |spec: &&HandlerSpec| spec.order_by.is_some() || capabilities.orders_by_key;
-        let handler = place(self.specs().find(has_key)?);
+        let handler = place(self.ordered_handler(capabilities)?);
         let does = if capabilities.reorders { "does" } else { "may" };
         let keep = capabilities
             .order_remedy

@@ -139,7 +139,7 @@ async fn is_missed<Db: InboxDatabase>(
 }
 
 /// Records a gap and raises its alert, unless a process has done so before. Retries until the shutdown.
-async fn raise_alert<Db: InboxDatabase>(cx: &Context<Db>, source: &str, gap: &Gap) {
+pub(super) async fn raise_alert<Db: InboxDatabase>(cx: &Context<Db>, source: &str, gap: &Gap) {
     let detail = AlertDetail::of_gap(source, &gap.description);
     for tries in 1..u32::MAX {
         let recording = record(cx, source, gap);

@@ -6,11 +6,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use inbox_core::adapter::{Assignment, Source, SourceError};
 
 use super::checks::{SourceChecks, ask};
 use super::depth;
 use super::gap;
+use super::positions::Positions;
+#[cfg(feature = "cron")]
+use super::schedule;
+use super::start::Start;
 use crate::backoff;
 use crate::db::{FailureText, InboxDatabase, Received};
 use crate::dispatch::{Dispatcher, Intake};
@@ -19,6 +24,7 @@ use crate::observe::SourceTracker;
 use crate::origin::{Origin, Prefetch};
 use crate::routing::Route;
 use crate::task::{spawn, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 /// How long a source may take to open, and to stop delivering.
 const OPEN_LIMIT: Duration = Duration::from_secs(30);
@@ -32,17 +38,28 @@ pub(crate) struct BrokerReceiver<Db: InboxDatabase> {
     pub(crate) route: Route<Db>,
     pub(crate) checks: SourceChecks,
     pub(crate) tracker: Arc<SourceTracker>,
+    pub(crate) positions: Arc<Positions>,
+    pub(crate) start: Start,
 }
 
 impl<Db: InboxDatabase> BrokerReceiver<Db> {
     /// Runs until the shutdown, and then until every delivery is settled.
     pub(crate) async fn run(mut self, dispatcher: Arc<Dispatcher<Db>>) {
-        let watching = spawn(gap::watch(
-            Arc::clone(&dispatcher.cx),
-            self.route.source.clone(),
-            Arc::clone(&self.source),
-            Arc::clone(&self.tracker),
-        ));
+        let (cx, name, source) = (&dispatcher.cx, &self.route.source, &self.source);
+        let watching = [
+            spawn(gap::watch(
+                Arc::clone(cx),
+                name.clone(),
+                Arc::clone(source),
+                Arc::clone(&self.tracker),
+            )),
+            #[cfg(feature = "cron")]
+            spawn(schedule::watch(
+                Arc::clone(cx),
+                name.clone(),
+                Arc::clone(source),
+            )),
+        ];
         spawn(depth::watch(
             Arc::clone(&dispatcher.cx),
             self.route.source.clone(),
@@ -82,8 +99,8 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             // Back off even after deliveries, because a source whose acks fail would deliver and disconnect in a loop.
             dispatcher.cx.sleep(backoff::reconnect(tries)).await;
         }
-        // A gap may still have to be recorded.
-        let _ = timeout(STOP_LIMIT, watching).await;
+        // A gap or a schedule may still have to be recorded.
+        let _ = timeout(STOP_LIMIT, join_all(watching)).await;
     }
 
     /// Opens the source, unless the broker's current settings could lose messages or process them twice.
@@ -108,11 +125,24 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             self.checks
                 .check_start(&dispatcher.cx, &*self.source)
                 .await?;
+            let cx = &*dispatcher.cx;
+            if let Some(builds) = &self.route.builds {
+                self.start.check(cx, builds).boxed().await?;
+            }
+            self.positions
+                .check(cx, &self.route, &*self.source)
+                .boxed()
+                .await?;
+            #[cfg(feature = "cron")]
+            if let Some(resumed) = schedule::resume(cx, &self.route, &*self.source)
+                .boxed()
+                .await?
+            {
+                self.source = resumed;
+            }
             // Reading would move past the gap.
             let gap = ask(self.source.gap()).await;
             let assignment = self.source.open(self.checks.limits.prefetch).await?;
-            tracing::info!(source = %self.route.source, system = self.route.system, "consuming");
-            self.tracker.health.record_up();
             let route = Arc::new(self.route.with(info.capabilities));
             if let Some(gap) = gap::or_warn(&self.route.source, &self.tracker, gap) {
                 // Spawned, so that the source does not wait for the database.
@@ -130,12 +160,29 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
 
     /// Queues the assignment's deliveries until it is lost, paused, closed or shut down.
     async fn receive(
-        &self,
+        &mut self,
         dispatcher: &Arc<Dispatcher<Db>>,
         mut assignment: Assignment,
         route: Arc<Route<Db>>,
         tries: &mut u32,
     ) -> Result<(), SourceError> {
+        let cx = &dispatcher.cx;
+        if let Some(builds) = &route.builds
+            && let Some(Err(refused)) = cx
+                .unless_stopped(self.start.record(cx, builds).boxed())
+                .await
+        {
+            let _ = timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
+            return Err(refused);
+        }
+        tracing::info!(source = %route.source, system = route.system, "consuming");
+        self.tracker.health.record_up();
+        let (positions, source) = (Arc::clone(&self.positions), Arc::clone(&self.source));
+        let _watching = AbortOnDropHandle::new(spawn(positions.watch(
+            Arc::clone(cx),
+            Arc::clone(&route),
+            source,
+        )));
         // Each assignment has its own prefetch, because revoked deliveries of an earlier one may linger.
         let prefetch = Prefetch::new(self.checks.limits.prefetch);
         self.tracker.meters.follow(&prefetch.slots);

@@ -3,7 +3,6 @@
 //! A message that could not be stored keeps its place, and blocks only its own ordering key.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use inbox_core::MessageId;
@@ -11,23 +10,30 @@ use inbox_core::MessageId;
 use crate::db::{ClaimKey, InboxDatabase, NewMessage, StoredKey, WaitingMessage};
 use crate::dispatch::{Job, JobState, Taken, start};
 use crate::process::{BatchLimit, Invalid};
-use crate::routing::Subscriber;
 
 /// The values that identify and schedule a stored message.
-pub(super) struct Placement<Db: InboxDatabase> {
-    pub(super) subscriber: Arc<Subscriber<Db>>,
+pub(super) struct Placement {
     pub(super) id: MessageId,
     created_at: Option<SystemTime>,
     pub(super) ordering_key: Option<StoredKey>,
     pub(super) not_before: Option<SystemTime>,
+    /// Whether its handler is inline, so that the row only waits for its turn.
+    pub(super) is_parked: bool,
 }
 
-impl<Db: InboxDatabase> Placement<Db> {
-    pub(super) fn key(&self) -> ClaimKey<'_> {
-        self.subscriber.handler.key(&self.id, self.created_at)
-    }
-
-    pub(super) fn of(job: &Job<Db>) -> Result<Self, Invalid> {
+impl Placement {
+    pub(super) fn of<Db: InboxDatabase>(job: &Job<Db>) -> Result<Self, Invalid> {
+        if let Some(absent) = job.target.absent()
+            && let Some(identity) = &absent.identity
+        {
+            return Ok(Self {
+                id: identity.id.clone(),
+                created_at: identity.created_at,
+                ordering_key: identity.ordering_key.as_deref().map(StoredKey::new),
+                not_before: identity.not_before,
+                is_parked: !absent.subscription.is_stored,
+            });
+        }
         let (subscriber, id) = job.target.taker()?;
         let handler = &subscriber.handler;
         let key = job
@@ -43,34 +49,41 @@ impl<Db: InboxDatabase> Placement<Db> {
         Ok(Self {
             not_before: not_before?,
             ordering_key: key.as_deref().map(StoredKey::new),
-            subscriber,
             id,
             created_at: job.created_at(),
+            is_parked: !handler.spec.is_stored(),
         })
     }
 }
 
 pub(super) struct Arrival<Db: InboxDatabase> {
     pub(super) job: Taken<Job<Db>>,
-    pub(super) placement: Placement<Db>,
+    pub(super) placement: Placement,
 }
 
 impl<Db: InboxDatabase> Arrival<Db> {
-    /// Returns `true` for the message of an inline handler, which only waits for the rows of its ordering key.
-    pub(super) fn is_parked(&self) -> bool {
-        !self.placement.subscriber.handler.spec.is_stored()
+    pub(super) fn key(&self) -> ClaimKey<'_> {
+        ClaimKey {
+            consumer: self.job.target.consumer().unwrap_or_default(),
+            message_id: self.placement.id.stored(),
+            created_at: self.placement.created_at,
+        }
     }
 
     pub(super) fn received(&self) -> NewMessage<'_> {
+        let (source, received) = match self.job.target.absent() {
+            Some(absent) => (&absent.build.1.source, &absent.received),
+            None => (&self.job.route.source, &self.job.received),
+        };
         NewMessage {
             message: WaitingMessage {
-                key: self.placement.key(),
-                source: &self.job.route.source,
-                content: self.job.received.content(),
+                key: self.key(),
+                source,
+                content: received.content(),
             },
             ordering_key: self.placement.ordering_key.as_ref(),
             not_before: self.placement.not_before,
-            is_parked: self.is_parked(),
+            is_parked: self.placement.is_parked,
         }
     }
 }
@@ -82,7 +95,7 @@ impl<Db: InboxDatabase> Arrivals<Db> {
         Self(Vec::new())
     }
 
-    pub(super) fn push(&mut self, mut job: Taken<Job<Db>>, placement: Placement<Db>) {
+    pub(super) fn push(&mut self, mut job: Taken<Job<Db>>, placement: Placement) {
         // No handler runs here, so a redelivery need not be alone.
         job.group_limit = None;
         self.0.push(Arrival { job, placement });

@@ -11,6 +11,7 @@
 
 mod arrivals;
 mod deliver;
+mod keep;
 mod leaser;
 mod listener;
 mod poller;

@@ -8,9 +8,12 @@ use inbox_core::__internal::ErrorClass;
 use crate::backoff;
 use crate::connection::{Checkout, STATEMENT_LIMIT, with_timeout};
 use crate::context::is_outage;
-use crate::db::{FailureText, FullPolls, InboxDatabase, Position, StoredRows, Subscriptions};
+use crate::db::{
+    BuildRows, FailureText, FullPolls, InboxDatabase, Position, StoredRows, Subscriptions,
+};
 use crate::dispatch::Dispatcher;
 use crate::log_limit::log_limited;
+use crate::routing::Builds;
 
 /// The shortest pause between two polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -22,15 +25,21 @@ pub(crate) struct Poller<Db: InboxDatabase> {
     full_polls: FullPolls,
     /// Where the next poll starts, unless it is a full poll.
     position: Position,
+    /// One for each source that names its queues.
+    builds: Vec<Arc<Builds>>,
+    /// The revision of the records that a poll has last given them.
+    revision: i64,
 }
 
 impl<Db: InboxDatabase> Poller<Db> {
-    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>) -> Self {
+    pub(crate) fn new(dispatcher: Arc<Dispatcher<Db>>, builds: Vec<Arc<Builds>>) -> Self {
         Self {
             consumers: dispatcher.due.subscriptions(),
             full_polls: FullPolls::new(Duration::ZERO),
             position: Position::START,
             dispatcher,
+            builds,
+            revision: 0,
         }
     }
 
@@ -115,6 +124,12 @@ impl<Db: InboxDatabase> Poller<Db> {
         }
         if found.has_stale {
             dispatcher.due.record_stale();
+        }
+        if found.builds != self.revision && !self.builds.is_empty() {
+            let (statements, began) = (dispatcher.cx.session_config.statements(), Instant::now());
+            let records = BuildRows::<Db>::new(conn.get(), statements).all().await?;
+            self.builds.iter().for_each(|it| it.apply(&records, began));
+            self.revision = records.revision;
         }
         conn.finish().await?;
         Ok(pause)

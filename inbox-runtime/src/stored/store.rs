@@ -1,6 +1,6 @@
 //! Stores incoming messages, in one transaction for each consumer. It also dead-letters the deliveries that no handler
 //! can take, in either mode, so that they do not fill the prefetch while the workers are busy. An inline message comes
-//! here if it must wait behind the rows of its ordering key.
+//! here if it must wait behind the rows of its ordering key, and so does any that is kept for an absent consumer.
 //!
 //! The task is never dropped. After a crash, the broker redelivers the unacked messages, and those that were already
 //! stored are recognized as duplicates.
@@ -8,10 +8,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
+use indexmap::IndexMap;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::arrivals::{Arrival, Arrivals, Placement};
+use super::keep;
 use crate::backoff::PERSISTENT_AFTER;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::context::{Context, SessionPurpose};
@@ -25,6 +28,9 @@ use crate::process::{
 
 const STORING: &str = "storing the message";
 
+/// By consumer.
+type Queues<Db> = IndexMap<String, Arrivals<Db>>;
+
 /// Runs until the shutdown. Jobs that are not stored by then go to the queue, and are nacked from there.
 pub(crate) async fn run_store<Db: InboxDatabase>(
     dispatcher: Arc<Dispatcher<Db>>,
@@ -32,12 +38,9 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
 ) {
     let _when_it_panics = dispatcher.cx.stop.clone().drop_guard();
     let settler = &mut Settler::new(&dispatcher, SessionPurpose::Storing);
-    let mut queues: Vec<_> = dispatcher
-        .due
-        .lanes
-        .iter()
-        .map(|_| Arrivals::new())
-        .collect();
+    // In the order of the lanes. Absent consumers are added at the end.
+    let lanes = dispatcher.due.lanes.iter();
+    let mut queues = Queues::from_iter(lanes.map(|it| (it.name().to_owned(), Arrivals::new())));
     let mut arrived = None;
     while let Some(permit) = dispatcher
         .cx
@@ -53,7 +56,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
         }
         // Consumers take turns, so that one whose lock is taken does not starve the others.
         let mut may_have_more = false;
-        for queue in &mut queues {
+        for queue in queues.values_mut() {
             let mut batch = queue.next_batch();
             if !batch.is_empty() {
                 store(settler, &mut batch).await;
@@ -68,7 +71,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
         settler.conn.release();
         drop(permit);
         if !may_have_more {
-            let next_try = queues.iter().filter_map(Arrivals::next_try).min();
+            let next_try = queues.values().filter_map(Arrivals::next_try).min();
             arrived = dispatcher
                 .cx
                 .unless_stopped(next(&mut arrivals, next_try))
@@ -77,7 +80,7 @@ pub(crate) async fn run_store<Db: InboxDatabase>(
         }
     }
     arrivals.close();
-    let queued = queues.into_iter().flat_map(Arrivals::into_jobs);
+    let queued = queues.into_values().flat_map(Arrivals::into_jobs);
     queued
         .chain(arrived)
         .for_each(|job| dispatcher.queue.push_again(job));
@@ -102,12 +105,32 @@ async fn next<Db: InboxDatabase>(
 /// Queues a job to be stored, or settles it if it is invalid.
 async fn enqueue<Db: InboxDatabase>(
     settler: &mut Settler<'_, Db>,
-    queues: &mut [Arrivals<Db>],
+    queues: &mut Queues<Db>,
     mut job: Taken<Job<Db>>,
 ) {
     match Placement::of(&job) {
-        Ok(placement) => queues[placement.subscriber.lane].push(job, placement),
+        Ok(placement) => {
+            let queue = match job.target.subscriber() {
+                Some(subscriber) => &mut queues[subscriber.lane],
+                None => {
+                    let consumer = job.target.consumer().unwrap_or_default();
+                    queues
+                        .entry(consumer.to_owned())
+                        .or_insert_with(Arrivals::new)
+                }
+            };
+            queue.push(job, placement);
+        }
         Err(_) if !job.start() => {}
+        Err(_) if job.target.absent().is_some() => {
+            if job.check_due() {
+                let outcome = keep::unidentified(&mut settler.conn, &mut job)
+                    .boxed()
+                    .await;
+                job.record(None, outcome);
+            }
+            settler.settle([job]).await;
+        }
         Err(why) if job.check_due() && settler.dispatcher.breakers.admit(&mut job) => {
             settler.settle_invalid(job, why).await;
         }
@@ -118,13 +141,12 @@ async fn enqueue<Db: InboxDatabase>(
 /// Stores a batch, then acks and removes the finished jobs. A failed batch is retried in halves.
 async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec<Arrival<Db>>) {
     let (dispatcher, count) = (settler.dispatcher, batch.len());
-    let cursor = &dispatcher.due.lanes[batch[0].placement.subscriber.lane]
-        .new
-        .cursor;
-    let reached = cursor.reached();
+    let lane = dispatcher.due.lane(batch[0].key().consumer);
+    let cursor = lane.map(|it| &it.new.cursor);
+    let reached = cursor.map_or(Position::START, |it| it.reached());
     let results = transact(&mut settler.conn, batch, reached).await;
     // Leases may have passed the new rows before they were committed.
-    cursor.rewind(reached);
+    cursor.inspect(|it| it.rewind(reached));
     for (position, arrival) in batch.iter_mut().enumerate() {
         let outcome = match results.as_ref().map(|results| results[position]) {
             Ok(StoreOutcome::Stored) => {
@@ -135,16 +157,34 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                 if arrival.placement.not_before.is_some() {
                     dispatcher.due.scheduled.notify_one();
                 }
-                Ok(match arrival.is_parked() {
-                    true => Finished::Parked,
-                    false => Finished::Stored,
-                })
+                Ok(
+                    match arrival.placement.is_parked && arrival.job.target.absent().is_none() {
+                        true => Finished::Parked,
+                        false => Finished::Stored,
+                    },
+                )
             }
-            Ok(found) => {
-                let Placement { subscriber, id, .. } = &arrival.placement;
-                let (conn, message) = (&mut settler.conn, arrival.job.message());
-                finish_unstored(conn, &subscriber.handler, message, id, found).await
-            }
+            Ok(found) => match (arrival.job.target.subscriber().cloned(), found) {
+                (Some(subscriber), _) => {
+                    let (conn, message) = (&mut settler.conn, arrival.job.message());
+                    finish_unstored(
+                        conn,
+                        &subscriber.handler,
+                        message,
+                        &arrival.placement.id,
+                        found,
+                    )
+                    .await
+                }
+                (None, StoreOutcome::Copy | StoreOutcome::CopyOfDeadLetter) => {
+                    Ok(Finished::Duplicate)
+                }
+                (None, _) => {
+                    keep::unidentified(&mut settler.conn, &mut arrival.job)
+                        .boxed()
+                        .await
+                }
+            },
             Err(_) if count > 1 => Err(Retry::new(Cause::Regroup(count.div_ceil(2)))),
             Err(retry) => Err(*retry),
         };
@@ -154,9 +194,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
     }
     // Also for duplicates, which our own in-doubt commit may have stored.
     if results.is_ok() {
-        dispatcher
-            .due
-            .record_stored(batch[0].placement.key().consumer);
+        dispatcher.due.record_stored(batch[0].key().consumer);
     }
     let finished = batch.extract_if(.., |arrival| {
         matches!(arrival.job.state, JobState::Finished(_))
@@ -209,10 +247,13 @@ async fn insert<Db: InboxDatabase>(
     batch: &[Arrival<Db>],
     reached: Position,
 ) -> sqlx::Result<Vec<StoreOutcome>> {
-    let consumer = batch[0].placement.key().consumer;
-    let received: Vec<_> = batch.iter().map(Arrival::received).collect();
     session.begin(&cx.begin).await?;
-    let results = process::store(cx, session, consumer, &received, reached).await?;
+    let results = if batch.iter().any(|it| it.job.target.absent().is_some()) {
+        keep::store(cx, session, batch, reached).boxed().await?
+    } else {
+        let received = Vec::from_iter(batch.iter().map(Arrival::received));
+        process::store(cx, session, batch[0].key().consumer, &received, reached).await?
+    };
     for arrival in batch {
         cx.hook
             .reach(FailPoint::BeforeStore, arrival.placement.id.as_str());

@@ -130,7 +130,12 @@ mod tests {
         // Open between the first two ticks after the Unix epoch.
         let opened_at = "1970-01-01T01:30Z".parse().unwrap();
         let schedule = Schedule::new("@hourly", "UTC").unwrap();
-        let cursor = TickCursor::new("settle".into(), schedule, Duration::MAX, opened_at);
+        let cursor = TickCursor::new(
+            "settle".into(),
+            schedule,
+            Duration::MAX,
+            Timestamp::UNIX_EPOCH,
+        );
         let Assignment {
             mut deliveries,
             settle,

@@ -18,24 +18,27 @@ pub(super) struct TickCursor {
     passed: Timestamp,
     /// The first tick after `passed`.
     next: Option<Timestamp>,
+    /// Where ticks were last skipped from. The clock may have been wrong.
+    skipped_after: Option<Timestamp>,
 }
 
 impl TickCursor {
-    /// Starts at `catch_up` before `now`, because only the claims show which of those ticks were missed.
+    /// Starts with the first tick `after` a time. [`take`](Self::take) skips those that are older than `catch_up`.
     pub(super) fn new(
         name: String,
         schedule: Schedule,
         catch_up: Duration,
-        now: Timestamp,
+        after: Timestamp,
     ) -> Self {
         let mut cursor = Self {
             name,
             schedule,
             catch_up,
-            passed: now,
+            passed: after,
             next: None,
+            skipped_after: None,
         };
-        cursor.move_to(cursor.horizon(now));
+        cursor.move_to(after);
         cursor
     }
 
@@ -44,16 +47,17 @@ impl TickCursor {
         let horizon = self.horizon(now);
         if now < self.passed {
             // The clock was set back. Waiting for it could take years, and repeated ticks are only duplicates.
-            self.move_to(horizon);
+            let after = self.skipped_after.take().map_or(now, |it| it.min(now));
+            self.move_to(after.max(horizon));
         } else if let Some(missed) = self.next.filter(|next| *next <= horizon) {
             tracing::warn!(
                 schedule = self.name,
                 from = %missed,
                 until = %horizon,
                 catch_up = ?self.catch_up,
-                "skipping ticks that are too old, because this instance was delayed or its clock jumped; raise \
-                 `catch_up` to run late ticks"
+                "skipping ticks that are older than `catch_up` or the retention"
             );
+            self.skipped_after = Some(self.passed);
             self.move_to(horizon);
         }
         let due = self.next.filter(|next| *next <= now)?;
@@ -94,7 +98,7 @@ mod tests {
             "settle".into(),
             schedule,
             Duration::from_hours(2),
-            at("05:30"),
+            at("01:30"),
         );
         for (what, now, expected) in [
             ("the start", "05:30", &["04:00", "05:00"][..]),
@@ -102,7 +106,7 @@ mod tests {
             ("on time", "06:00", &["06:00"]),
             ("once", "06:00", &[]),
             ("a jump ahead", "20:30", &["19:00", "20:00"]),
-            ("and back", "07:30", &["06:00", "07:00"]),
+            ("and back", "07:30", &["07:00"]),
         ] {
             let taken: Vec<_> = from_fn(|| cursor.take(at(now))).collect();
             let expected: Vec<_> = expected.iter().map(|time| at(time)).collect();

@@ -14,3 +14,4 @@ pub use message::Tick;
 #[cfg(feature = "testing")]
 pub(crate) use message::envelope as tick_envelope;
 pub use source::Cron;
+pub(crate) use source::Resume;

@@ -1,7 +1,7 @@
 //! The settings of a schedule, and their checks.
 
 use std::num::NonZeroUsize;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::Place;
@@ -14,6 +14,7 @@ use super::assignment;
 use super::cursor::TickCursor;
 use super::message::{MAX_NAME_BYTES, envelope};
 use super::schedule::Schedule;
+use crate::brokers::queue_name;
 
 const MIN_CATCH_UP: Duration = Duration::from_secs(1);
 
@@ -37,13 +38,26 @@ pub struct Cron {
     name: String,
     expression: String,
     time_zone: String,
-    catch_up: Duration,
+    catch_up: Option<Duration>,
+    /// Set by the inbox. Without it, the schedule begins when it is opened.
+    resume: Option<Resume>,
+}
+
+/// Where a schedule continues, according to the database.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Resume {
+    /// It has no ticks up to this time.
+    pub(crate) since: SystemTime,
+    /// Every consumer has had the ticks up to this time.
+    pub(crate) after: SystemTime,
+    /// The age from which a tick could outlive its claim.
+    pub(crate) reach: Duration,
 }
 
 impl Cron {
     /// Creates a schedule in UTC. An invalid name or expression is reported by `build()`.
     ///
-    /// `name` is the prefix of each tick's id. If you rename a schedule, its recent ticks are processed again.
+    /// `name` is the prefix of each tick's id. A schedule with a new name begins at its first start.
     ///
     /// `expression` has the five fields of crontab(5): minute, hour, day, month and weekday (0 and 7 are Sunday). If
     /// you specify both a day and a weekday, the expression matches either. You can add a sixth field at the front for
@@ -69,7 +83,8 @@ impl Cron {
             name: name.into(),
             expression: expression.into(),
             time_zone: "UTC".to_owned(),
-            catch_up: Duration::from_hours(1),
+            catch_up: None,
+            resume: None,
         }
     }
 
@@ -93,14 +108,15 @@ impl Cron {
         self
     }
 
-    /// Sets how late a tick may be and still be sent. Older ticks are skipped.
+    /// Skips the ticks that are more than this late. By default, every tick runs, as far back as the
+    /// [retention](crate::InboxBuilder::retention) allows.
     ///
     /// Ticks can be late after a restart, after the machine was suspended, or when earlier ticks fill the prefetch.
-    /// Defaults to 1 hour, and must be at least 1 second.
+    /// The time must be at least 1 second.
     ///
     /// At every startup, the source sends all ticks within this window, oldest first. Those that were already processed
-    /// are skipped as duplicates. A new or changed schedule therefore processes its recent ticks at its first startup.
-    /// `build()` fails unless the [retention](crate::InboxBuilder::retention) is longer than this window.
+    /// are skipped as duplicates. A new or changed schedule has no ticks from before its first start. `build()` fails
+    /// unless the retention is longer than this window.
     ///
     /// # Examples
     ///
@@ -110,13 +126,50 @@ impl Cron {
     /// ```
     #[must_use]
     pub const fn catch_up(mut self, within: Duration) -> Self {
-        self.catch_up = within;
+        self.catch_up = Some(within);
         self
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the settings that decide the times of its ticks. They are stored, so the format must not change.
+    pub(crate) fn form(&self) -> String {
+        let fields = self.expression.split_whitespace().chain([&*self.time_zone]);
+        Vec::from_iter(fields).join(" ").to_lowercase()
+    }
+
+    pub(crate) fn ticks_at(&self, time: SystemTime) -> bool {
+        let before = time.checked_sub(Duration::from_secs(1)).and_then(timestamp);
+        before.and_then(|it| self.schedule().ok()?.after(it)) == timestamp(time)
+    }
+
+    pub(crate) fn resumed(&self, resume: Resume) -> Self {
+        Self {
+            resume: Some(resume),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) const fn is_resumed(&self) -> bool {
+        self.resume.is_some()
+    }
+
+    /// Returns how late a tick may be.
+    fn reach(&self) -> Duration {
+        self.catch_up
+            .or(self.resume.map(|it| it.reach))
+            .unwrap_or(Duration::MAX)
     }
 
     fn schedule(&self) -> Result<Schedule, Vec<String>> {
         Schedule::new(&self.expression, &self.time_zone)
     }
+}
+
+fn timestamp(time: SystemTime) -> Option<Timestamp> {
+    time.try_into().ok()
 }
 
 #[async_trait]
@@ -127,12 +180,20 @@ impl Source for Cron {
 
     /// Supports no delays, so that a tick with a long retry delay is parked and outlives the process and `catch_up`.
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new()
+        let mut capabilities = Capabilities::new()
             .counts_nacks(false)
             .orders_by_key(true)
             .redelivers_in_order(true)
-            .redelivery_window(self.catch_up)
-            .redelivery_setting("catch_up")
+            .redelivery_setting("catch_up");
+        capabilities.redelivery_window = self.catch_up;
+        capabilities
+    }
+
+    fn queues(&self) -> Vec<String> {
+        vec![queue_name::join(
+            &format!("the schedule `{}`", self.name),
+            self.system(),
+        )]
     }
 
     fn id_places(&self) -> Vec<Place> {
@@ -158,7 +219,7 @@ impl Source for Cron {
                 "the name {name:?} cannot be used in a tick's id; use 1 to {MAX_NAME_BYTES} bytes of printable text"
             ));
         }
-        if *catch_up < MIN_CATCH_UP {
+        if let Some(catch_up) = catch_up.filter(|it| *it < MIN_CATCH_UP) {
             problems.push(format!(
                 "catch_up({catch_up:?}) would skip a tick that is only slightly late; use at least {MIN_CATCH_UP:?}"
             ));
@@ -168,14 +229,21 @@ impl Source for Cron {
 
     /// Describes the ticks that are too old to send. Only the claims show whether they ran.
     async fn gap(&self) -> Result<Option<Gap>, SourceError> {
-        let horizon = Timestamp::now().checked_sub(self.catch_up).ok();
-        let Some(last) = horizon.and_then(|horizon| self.schedule().ok()?.before(horizon)) else {
+        let horizon = Timestamp::now().checked_sub(self.reach()).ok();
+        let last = horizon.and_then(|horizon| self.schedule().ok()?.before(horizon));
+        let Some(last) =
+            last.filter(|last| Some(*last) > self.resume.and_then(|it| timestamp(it.since)))
+        else {
             return Ok(None);
         };
+        let limit = self
+            .catch_up
+            .map_or("the retention allows".to_owned(), |it| {
+                format!("catch_up({it:?})")
+            });
         let description = format!(
-            "the tick at {last} was not processed, and is older than catch_up({:?}); to run it and any earlier ticks, \
-             start once with a longer `catch_up` (see \"Moving a source back\" in the guide)",
-            self.catch_up
+            "the tick at {last} was not processed, and is older than {limit}; to run it and any earlier ticks, \
+             start once with a longer `catch_up` (see \"Moving a source back\" in the guide)"
         );
         let mut gap = Gap::new(&self.name, last.as_second(), description);
         gap.last = Some(envelope(&self.name, last));
@@ -194,7 +262,17 @@ impl Source for Cron {
         if let Some(next) = schedule.after(now) {
             tracing::info!(schedule = self.name, %next, "scheduled the next tick");
         }
-        let cursor = TickCursor::new(self.name.clone(), schedule, self.catch_up, now);
+        let after = match (self.catch_up, self.resume) {
+            (None, resume) => resume.and_then(|it| timestamp(it.after)).unwrap_or(now),
+            // Only the claims show which ticks of that time were missed.
+            (Some(time), resume) => {
+                let horizon = now.checked_sub(time).unwrap_or(Timestamp::UNIX_EPOCH);
+                resume
+                    .and_then(|it| timestamp(it.since))
+                    .map_or(horizon, |it| it.max(horizon))
+            }
+        };
+        let cursor = TickCursor::new(self.name.clone(), schedule, self.reach(), after);
         Ok(assignment::open(cursor, prefetch, now))
     }
 }

@@ -41,15 +41,27 @@ struct Partition {
 }
 
 impl Fetcher {
-    pub(super) fn add(&mut self, member: &Member, topic: &str, number: i32, inherited: Inherited) {
+    /// Begins to read a partition, and returns its window.
+    pub(super) fn add(
+        &mut self,
+        member: &Member,
+        topic: &str,
+        number: i32,
+        inherited: Inherited,
+    ) -> WindowId {
         let window = Window::new(topic.into(), number, inherited, member.options.prefetch);
+        let (topic, window) = (
+            Arc::clone(&window.topic),
+            member.shared.lock().open_window(window),
+        );
         self.partitions.push_back(Partition {
-            topic: Arc::clone(&window.topic),
+            topic,
             number,
-            window: member.shared.lock().open_window(window),
+            window,
             buffer: Buffer::default(),
             is_paused: false,
         });
+        window
     }
 
     /// Stops reading a partition and returns its window.

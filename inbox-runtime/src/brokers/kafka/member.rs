@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::adapter::SourceError;
 use parking_lot::Mutex;
-use rdkafka::TopicPartitionList;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
+use rdkafka::{Offset, TopicPartitionList};
 
 use super::broker::{brokers, connect_error, consumer};
 use super::context::Client;
@@ -21,6 +21,9 @@ use crate::brokers::common::Skipped;
 use crate::log_limit::log_limited;
 
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Two such requests, and one for the committed offsets, must fit into the smallest `max.poll.interval.ms`.
+const EDGES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The requests of a rebalance: JoinGroup, the leader's Metadata, and SyncGroup.
 const REBALANCE_REQUESTS: usize = 3;
@@ -43,23 +46,32 @@ pub(super) struct Options {
 impl Options {
     /// Returns `true` if a partition may not start at this record without another check.
     pub(super) fn is_too_old(&self, record_timestamp: Option<i64>) -> bool {
-        let cutoff = self.checked_start.and_then(CheckedStart::current_cutoff);
+        let cutoff = self
+            .checked_start
+            .as_ref()
+            .and_then(CheckedStart::current_cutoff);
         record_timestamp.is_some() && record_timestamp < cutoff.and_then(timestamp)
     }
 }
 
+/// A topic, one of its partitions that has no records, and the offset that its first record will get.
+pub(super) type EmptyPartition = (String, i32, i64);
+
+/// How long a member may take to join its group.
+const JOIN_TIME: Duration = Duration::from_mins(1);
+
 /// A check that found no partition that would start before `cutoff`.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct CheckedStart {
     pub(super) cutoff: SystemTime,
     pub(super) at: Instant,
+    pub(super) empty: Vec<EmptyPartition>,
 }
 
 impl CheckedStart {
     /// Advances the cutoff as the purge does, once the member has had time to join. A watermark may stand still, so a
     /// record just after it would otherwise pass every check, and then end every assignment.
-    fn current_cutoff(self) -> Option<SystemTime> {
-        const JOIN_TIME: Duration = Duration::from_mins(1);
+    fn current_cutoff(&self) -> Option<SystemTime> {
         self.cutoff
             .checked_add(self.at.elapsed().saturating_sub(JOIN_TIME))
     }
@@ -108,6 +120,34 @@ impl Member {
             shared,
             outage_since: Cell::new(None),
         })
+    }
+
+    /// Returns those of the partitions that are empty, or were when the source opened a moment ago.
+    ///
+    /// Their records are new, whatever their timestamps say. Only a committed offset can still show that later.
+    pub(super) fn empty_among(&self, partitions: &TopicPartitionList) -> Vec<EmptyPartition> {
+        let checked = self.options.checked_start.as_ref();
+        let checked = checked.filter(|it| it.at.elapsed() < JOIN_TIME);
+        let mut empty = checked.map(|it| it.empty.clone()).unwrap_or_default();
+        let edges = |edge| {
+            let mut query = partitions.clone();
+            query.set_all_offsets(edge).ok()?;
+            self.client.offsets_for_times(query, EDGES_TIMEOUT).ok()
+        };
+        if partitions.count() > 0
+            && let Some(starts) = edges(Offset::Beginning)
+            && let Some(ends) = edges(Offset::End)
+        {
+            for (start, end) in starts.elements().iter().zip(ends.elements()) {
+                if let Offset::Offset(offset) = start.offset()
+                    && start.offset() == end.offset()
+                    && start.error().and(end.error()).is_ok()
+                {
+                    empty.push((start.topic().to_owned(), start.partition(), offset));
+                }
+            }
+        }
+        empty
     }
 
     /// Begins to leave the group, so that the others need not wait for the session to expire. A static member stays.

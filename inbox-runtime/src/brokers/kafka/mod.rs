@@ -10,6 +10,7 @@ mod committer;
 mod context;
 mod fetcher;
 mod gap;
+mod log;
 mod member;
 mod message;
 mod observer;

@@ -18,12 +18,12 @@ use tokio::sync::oneshot;
 use super::broker::{brokers, consumer};
 use super::context::{Client, events};
 use super::gap::deleted;
-use super::member::check_topic;
+use super::member::{EmptyPartition, check_topic};
 use super::message::timestamp;
 use super::thread::ClientThread;
 use super::token::Token;
 
-const TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often an idle client is polled, which renews its token and drains its log.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -94,17 +94,17 @@ impl Observer {
 
 pub(super) struct Group {
     config: ClientConfig,
-    client: Client,
+    pub(super) client: Client,
     topics: Vec<String>,
 }
 
 /// The offsets of one partition.
-struct Position {
-    topic: String,
-    partition: i32,
-    start: i64,
-    end: i64,
-    committed: Option<i64>,
+pub(super) struct Position {
+    pub(super) topic: String,
+    pub(super) partition: i32,
+    pub(super) start: i64,
+    pub(super) end: i64,
+    pub(super) committed: Option<i64>,
 }
 
 /// The partitions of a source's topics. Only those with a leader can report their offsets.
@@ -164,6 +164,11 @@ impl Group {
         Ok(Vec::new())
     }
 
+    /// Returns the offsets of the partitions that have a leader.
+    pub(super) fn available(&self) -> Result<Vec<Position>, BoxError> {
+        self.positions(&self.partitions()?.available)
+    }
+
     fn has_members(&self) -> KafkaResult<bool> {
         let found = self.client.fetch_group_list(Some(self.name()), TIMEOUT)?;
         let is_active = |state| !matches!(state, "Empty" | "Dead");
@@ -171,15 +176,33 @@ impl Group {
     }
 
     /// Describes how to set the offsets of the partitions that have none, and begin with a record from before `cutoff`.
-    pub(super) fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, BoxError> {
+    ///
+    /// Also returns the partitions that are empty.
+    pub(super) fn old_history(
+        &self,
+        cutoff: SystemTime,
+    ) -> Result<(Option<String>, Vec<EmptyPartition>), BoxError> {
         // A partition without a leader delivers nothing. When it returns, the fetcher checks its first record.
         let all = self.partitions()?.available;
         let positions = self.positions(&all)?;
+        let empty = positions.iter().filter(|it| it.start == it.end);
+        let empty = empty
+            .map(|it| (it.topic.clone(), it.partition, it.end))
+            .collect();
+        Ok((self.old_partitions(&all, positions, cutoff)?, empty))
+    }
+
+    fn old_partitions(
+        &self,
+        all: &TopicPartitionList,
+        positions: Vec<Position>,
+        cutoff: SystemTime,
+    ) -> Result<Option<String>, BoxError> {
         if positions.is_empty() {
             return Ok(None);
         }
         // The ends are read again, because a busy member may have committed beyond them in the meantime.
-        let ends = self.offsets_at(&all, Offset::End)?;
+        let ends = self.offsets_at(all, Offset::End)?;
         let mut partitions = TopicPartitionList::new();
         for (it, end) in positions.into_iter().zip(ends) {
             // The client also starts again if the offset is beyond the end, because the log was replaced.

@@ -125,14 +125,30 @@ impl Poller {
             let why = format!("cannot accept the partitions that the group assigned ({error})");
             return self.member.shared.lose(why);
         }
+        let (mut unset, mut windows) = (TopicPartitionList::new(), Vec::new());
         for entry in partitions.elements() {
             let (topic, partition) = (entry.topic(), entry.partition());
             let inherited = committed
                 .as_ref()
                 .and_then(|committed| committed.find_partition(topic, partition))
                 .map_or(Inherited::Unread, |entry| inherited(&entry));
-            self.fetcher.add(&self.member, topic, partition, inherited);
+            let window = self.fetcher.add(&self.member, topic, partition, inherited);
+            if inherited == Inherited::Nothing {
+                unset.add_partition(topic, partition);
+                windows.push(window);
+            }
             tracing::debug!(topic, partition, ?inherited, "a partition was assigned");
+        }
+        let empty = self.member.empty_among(&unset);
+        for (entry, window) in unset.elements().iter().zip(windows) {
+            let found = empty
+                .iter()
+                .find(|(topic, number, _)| topic == entry.topic() && *number == entry.partition());
+            if let Some(&(.., offset)) = found {
+                self.member
+                    .shared
+                    .with_window(window, |it| it.skip_to(offset));
+            }
         }
         self.member.end_outage();
     }

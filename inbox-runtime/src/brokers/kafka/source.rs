@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Purpose, QueueDepth, Reservation,
-    Source, SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Log, Purpose, QueueDepth,
+    Reservation, Source, SourceError,
 };
 use inbox_core::{BoxError, Envelope, Place};
 use parking_lot::Mutex;
@@ -59,7 +59,8 @@ const DEFAULTS: [(&str, &str); 8] = [
 /// waits. Each time the source is opened, it joins the group as a new member.
 ///
 /// A partition without an offset is read from its start. If its first record is older than the inbox's retention, the
-/// source [stays closed](crate::guide::sources#where-a-source-starts) until somebody sets the offset.
+/// source [stays closed](crate::guide::sources#where-a-source-starts) until somebody sets the offset. An empty
+/// partition gets its offset at once, so a later backfill arrives whatever its timestamps.
 ///
 /// # Messages
 ///
@@ -167,8 +168,8 @@ pub struct KafkaSource {
     cluster: Kafka,
     topics: BTreeSet<String>,
     settings: Settings,
-    ordered_by: OrderedBy,
-    skips_null_bodies: bool,
+    pub(super) ordered_by: OrderedBy,
+    pub(super) skips_null_bodies: bool,
     revoke_timeout: Duration,
     max_payload: Option<u64>,
     fencing: Fencing,
@@ -323,7 +324,7 @@ impl KafkaSource {
         self
     }
 
-    fn setting(&self, name: &str) -> Option<(&str, &str)> {
+    pub(super) fn setting(&self, name: &str) -> Option<(&str, &str)> {
         self.cluster.setting(&self.settings, name)
     }
 
@@ -351,7 +352,7 @@ impl KafkaSource {
         self.milliseconds("max.poll.interval.ms", 300_000)
     }
 
-    async fn observe<T: Send + 'static>(
+    pub(super) async fn observe<T: Send + 'static>(
         &self,
         reading: impl FnOnce(&Group) -> Result<T, BoxError> + Send + 'static,
     ) -> Result<T, SourceError> {
@@ -468,6 +469,22 @@ impl Source for KafkaSource {
         Some(queue_name::join(&queue, &cluster))
     }
 
+    fn queues(&self) -> Vec<String> {
+        let cluster = self.cluster.locator.broker_name(self.system());
+        let (_, group) = self.setting("group.id").unwrap_or_default();
+        let name = |topic| queue_name::join(&format!("`{topic}` in the group `{group}`"), &cluster);
+        self.topics.iter().map(name).collect()
+    }
+
+    fn queue_of(&self, message: &Envelope) -> Option<usize> {
+        let (topic, _) = message.broker_id.as_deref()?.split_once(':')?;
+        self.topics.iter().position(|it| it == topic)
+    }
+
+    fn log(&self) -> Option<&dyn Log> {
+        Some(self)
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let cluster = &self.cluster.locator;
         let (_, group) = self.setting("group.id").unwrap_or_default();
@@ -566,10 +583,11 @@ impl Source for KafkaSource {
     }
 
     async fn old_history(&self, cutoff: SystemTime) -> Result<Option<String>, SourceError> {
-        let history = self.observe(move |group| group.old_history(cutoff)).await?;
+        let (history, empty) = self.observe(move |group| group.old_history(cutoff)).await?;
         *self.checked_start.lock() = history.is_none().then(|| CheckedStart {
             cutoff,
             at: Instant::now(),
+            empty,
         });
         Ok(history)
     }
@@ -588,7 +606,7 @@ impl Source for KafkaSource {
             config,
             token,
             skipped: self.skipped.clone(),
-            checked_start: *self.checked_start.lock(),
+            checked_start: self.checked_start.lock().clone(),
             topics: self.topics.iter().cloned().collect(),
             prefetch,
             ordered_by: self.ordered_by,

@@ -269,6 +269,11 @@ impl MemoryBroker {
         self.lock().log.clone()
     }
 
+    /// Names this broker among those of all processes, which share no queues.
+    pub(super) fn address(&self) -> String {
+        format!("memory:{}-{}", std::process::id(), self.shared.number.0)
+    }
+
     /// Clears the log of acks and nacks, which otherwise grows without limit. Sequence numbers are not reset.
     pub fn clear_log(&self) {
         self.lock().log.clear();

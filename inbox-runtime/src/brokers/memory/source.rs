@@ -9,6 +9,7 @@ use inbox_core::adapter::{Assignment, Capabilities, QueueDepth, Source, SourceEr
 
 use super::assignment;
 use super::broker::MemoryBroker;
+use crate::brokers::queue_name;
 
 /// The default, as in SQS.
 const MAX_DELAY: Duration = Duration::from_secs(12 * 60 * 60);
@@ -128,6 +129,13 @@ impl Source for MemorySource {
 
     fn id_places(&self) -> Vec<Place> {
         self.id_places.clone()
+    }
+
+    fn queues(&self) -> Vec<String> {
+        vec![queue_name::join(
+            &format!("the queue `{}`", self.queue),
+            &self.broker.address(),
+        )]
     }
 
     fn problems(&self) -> Vec<String> {

@@ -8,6 +8,7 @@ mod declaration;
 mod filters;
 mod gap;
 mod history;
+mod log;
 mod message;
 mod publisher;
 mod source;

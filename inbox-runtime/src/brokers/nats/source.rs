@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, QueueDepth, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Log, QueueDepth, Reservation,
+    Source, SourceError,
 };
 use inbox_core::{Envelope, Place};
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ use crate::brokers::queue_name;
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// How long the inbox waits for a gap or a queue depth. Every server must get its turn within this time.
-const CHECK_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const CHECK_LIMIT: Duration = Duration::from_secs(5);
 
 /// A source that reads from a durable pull consumer of a JetStream stream.
 ///
@@ -117,9 +117,9 @@ const CHECK_LIMIT: Duration = Duration::from_secs(5);
 /// applies to a subject with invalid UTF-8 or whitespace. A carriage return inside a value becomes a space.
 #[derive(Debug, Clone)]
 pub struct JetStreamSource {
-    broker: Nats,
-    consumer: ConsumerId,
-    declaration: Option<ConsumerDeclaration>,
+    pub(super) broker: Nats,
+    pub(super) consumer: ConsumerId,
+    pub(super) declaration: Option<ConsumerDeclaration>,
     is_extended: bool,
     orders_by_subject: bool,
     recovery: Arc<Recovery>,
@@ -376,6 +376,10 @@ impl Source for JetStreamSource {
         let ConsumerId { stream, name, .. } = &self.consumer;
         let queue = format!("the consumer `{name}` of the stream `{stream}`");
         Some(queue_name::join(&queue, &broker))
+    }
+
+    fn log(&self) -> Option<&dyn Log> {
+        Some(self)
     }
 
     fn reservations(&self) -> Vec<Reservation> {

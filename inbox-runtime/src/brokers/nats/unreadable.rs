@@ -95,7 +95,10 @@ async fn scan(
                 break;
             }
             next = sequence + 1;
-            let Some(mut envelope) = envelope(&stored) else {
+            let Some(envelope) = is_unreadable(&stored)
+                .then(|| stored_envelope(stream, &stored))
+                .flatten()
+            else {
                 continue;
             };
             // Such a consumer never gets a message that already had a successor when the consumer was created.
@@ -106,8 +109,6 @@ async fn scan(
             {
                 continue;
             }
-            envelope.broker_id = time(&stored["time"])
-                .and_then(|at| message::broker_id(stream, sequence, at.try_into().ok()?));
             // The server only uses the stream sequence number.
             let reply = format!("$JS.ACK.{stream}.{consumer}.1.{sequence}.0.0.0").into();
             found.push((sequence, Unreadable { envelope, reply }));
@@ -122,7 +123,7 @@ async fn scan(
 }
 
 /// Reads the first message that matches `filter`, from the sequence number `from` on.
-async fn read_next(
+pub(super) async fn read_next(
     connection: &Connection,
     stream: &str,
     filter: &str,
@@ -143,20 +144,33 @@ fn time(value: &Value) -> Option<jiff::Timestamp> {
     value.as_str()?.parse().ok()
 }
 
-/// Returns a stored message as an envelope, or `None` if the client can parse it.
-fn envelope(stored: &Value) -> Option<Envelope> {
-    let bytes = |name: &str| {
-        let text = stored[name].as_str().unwrap_or_default();
-        BASE64_STANDARD.decode(text).ok()
-    };
-    let headers = bytes("hdrs")?;
+fn bytes(stored: &Value, name: &str) -> Option<Vec<u8>> {
+    BASE64_STANDARD
+        .decode(stored[name].as_str().unwrap_or_default())
+        .ok()
+}
+
+/// Returns a message that [`read_next`] has found.
+pub(super) fn stored_envelope(stream: &str, stored: &Value) -> Option<Envelope> {
+    let (subject, headers) = (
+        stored["subject"].as_str().unwrap_or_default(),
+        bytes(stored, "hdrs")?,
+    );
+    let mut envelope = message::envelope(subject, bytes(stored, "data")?, read(&headers));
+    let stored_at = time(&stored["time"]).and_then(|at| at.try_into().ok());
+    envelope.broker_id = stored_at
+        .zip(stored["seq"].as_u64())
+        .and_then(|(at, it)| message::broker_id(stream, it, at));
+    Some(envelope)
+}
+
+/// Returns `true` if the client cannot parse a stored message.
+fn is_unreadable(stored: &Value) -> bool {
+    let headers = bytes(stored, "hdrs").unwrap_or_default();
     let subject = stored["subject"].as_str().unwrap_or_default();
     // If a message has headers, the client splits its subject at any Unicode whitespace, such as a no-break space.
     let is_split = !headers.is_empty() && subject.split_whitespace().count() != 1;
-    if is_readable(&headers) && !is_split && !subject.contains(char::REPLACEMENT_CHARACTER) {
-        return None;
-    }
-    Some(message::envelope(subject, bytes("data")?, read(&headers)))
+    !is_readable(&headers) || is_split || subject.contains(char::REPLACEMENT_CHARACTER)
 }
 
 fn is_readable(headers: &[u8]) -> bool {
@@ -239,10 +253,9 @@ mod tests {
         fn any_headers_are_left_to_the_client_or_recovered(
             headers in damaged(Just("NATS/1.0 503 gone\r\nNats-Msg-Id: 1\r\nce-type: a\r\n b\r\n\r\n")),
         ) {
-            match envelope(&json!({"subject": "a", "hdrs": BASE64_STANDARD.encode(&headers), "data": "e30="})) {
-                Some(recovered) => prop_assert_eq!(recovered.payload, "{}"),
-                None => prop_assert!(str::from_utf8(&headers).is_ok()),
-            }
+            let stored = json!({"subject": "a", "hdrs": BASE64_STANDARD.encode(&headers), "data": "e30="});
+            prop_assert_eq!(stored_envelope("orders", &stored).unwrap().payload, "{}");
+            prop_assert!(is_unreadable(&stored) || str::from_utf8(&headers).is_ok());
         }
     }
 }

@@ -186,6 +186,10 @@ impl<B: PullBroker> Settle for Settler<B> {
         for (index, result) in nacked.into_iter().zip(nacks) {
             results[index] = result;
         }
+        drop(settling);
+        if self.state.stopped.is_cancelled() && self.state.is_settled() {
+            self.broker.leave().await;
+        }
         results
     }
 

@@ -63,6 +63,9 @@ pub(super) trait PullBroker: Send + Sync + 'static {
     /// Runs the broker-specific part of a graceful stop. It must still be possible to settle messages afterward.
     async fn stop(&self) {}
 
+    /// Lets the next reader begin, after a graceful stop has left nothing to settle. It may be called more than once.
+    async fn leave(&self) {}
+
     /// Returns `true` if the client already knows that its connection is closed.
     fn is_disconnected(&self) -> bool {
         false

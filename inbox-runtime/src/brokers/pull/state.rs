@@ -82,6 +82,10 @@ impl<H: Clone> PullState<H> {
         self.prefetch.saturating_sub(used)
     }
 
+    pub(super) fn is_settled(&self) -> bool {
+        self.room() == self.prefetch
+    }
+
     /// Returns `true` if the unsettled messages are too large to request more.
     pub(super) fn is_full(&self) -> bool {
         self.slots.lock().unsettled_bytes >= MAX_UNSETTLED_BYTES

@@ -9,11 +9,12 @@ use async_trait::async_trait;
 use inbox_core::adapter::{Assignment, Delivery, SettleError};
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{RedisError, RedisResult};
+use redis::{ErrorKind, RedisError, RedisResult};
 use tokio::time::timeout;
 
 use super::group::{Group, START};
 use super::message::Entry;
+use super::turn::Turn;
 use crate::brokers::common::next_token;
 use crate::brokers::pull::{self, Fetched, PullBroker, PullOptions, PullState, SettleResults};
 use crate::log_limit::log_limited;
@@ -24,6 +25,9 @@ const MAX_BLOCK: Duration = Duration::from_secs(5);
 /// How long a stop waits for the last read. Entries that arrive later wait until their leases expire.
 const LAST_READ: Duration = Duration::from_millis(100);
 
+/// How often a reader asks for the turn.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Starts consuming. `reads` is a separate connection, so that no ack waits behind a blocking read.
 pub(super) fn open(
     group: Group,
@@ -31,10 +35,16 @@ pub(super) fn open(
     reads: MultiplexedConnection,
     prefetch: NonZeroUsize,
     payload_field: String,
+    needs_order: bool,
 ) -> Assignment {
+    let turn = needs_order.then(|| Turn::new(&group));
+    let (phase, lease) = match &turn {
+        Some(turn) => (Phase::Standby, turn.lease),
+        None => (Phase::History(START.to_owned()), group.lease),
+    };
     let options = PullOptions {
         // Extend at least every ten seconds, because servers and proxies close idle connections.
-        lease: Some(group.lease.min(Duration::from_mins(1))),
+        lease: Some(lease.min(Duration::from_mins(1))),
         // Otherwise each ack would cost a read.
         min_batch: prefetch.get().div_ceil(4).min(pull::MAX_BATCH),
         linger: Duration::from_millis(10),
@@ -45,7 +55,8 @@ pub(super) fn open(
         state: Arc::clone(&state),
         group,
         conn,
-        reader: Mutex::new(Some((reads, Phase::History(START.to_owned())))),
+        reader: Mutex::new(Some((reads, phase, START.to_owned()))),
+        turn,
         payload_field,
     };
     pull::open(Arc::new(consumer), state, options)
@@ -56,12 +67,19 @@ struct Consumer {
     group: Group,
     conn: MultiplexedConnection,
     /// Taken for the duration of a read, so that canceling the read closes the connection and ends it on the server.
-    reader: Mutex<Option<(MultiplexedConnection, Phase)>>,
+    /// The text is the group's last id after the latest read of new entries.
+    reader: Mutex<Option<(MultiplexedConnection, Phase, String)>>,
+    /// `None` if several readers may share the stream.
+    turn: Option<Turn>,
     payload_field: String,
 }
 
 /// The entries that the next read requests.
 enum Phase {
+    /// None, while another reader has the turn.
+    Standby,
+    /// All pending entries, which earlier readers have left, after this id.
+    Takeover(String),
     /// Entries that are pending under this consumer's name, after this id.
     History(String),
     /// Entries with expired leases, after this id.
@@ -72,12 +90,26 @@ enum Phase {
 
 impl Consumer {
     async fn read(&self, limit: usize) -> RedisResult<Vec<Entry>> {
-        let Some((mut conn, phase)) = self.reader.lock().take() else {
+        let Some((mut conn, phase, mut seen)) = self.reader.lock().take() else {
             return Ok(Vec::new());
         };
         let group = &self.group;
         let expired = || Phase::Expired(START.to_owned());
         let (entries, next) = match phase {
+            Phase::Standby => match &self.turn {
+                Some(turn) if !turn.take(group, &mut conn).await? => {
+                    tokio::time::sleep(STANDBY_INTERVAL).await;
+                    (Vec::new(), Phase::Standby)
+                }
+                _ => (Vec::new(), Phase::Takeover(START.to_owned())),
+            },
+            Phase::Takeover(after) => {
+                let ids = group
+                    .pending(&mut conn, &after, limit, Duration::ZERO)
+                    .await?;
+                let next = ids.last().cloned().map_or_else(expired, Phase::Takeover);
+                (self.claim(&mut conn, &ids, Duration::ZERO).await?, next)
+            }
             Phase::History(after) => {
                 let entries = group.read_pending(&mut conn, &after, limit).await?;
                 let next = entries.last().map(|last| Phase::History(last.id.clone()));
@@ -85,7 +117,7 @@ impl Consumer {
                 (group.recover(&mut conn, entries).await?, next)
             }
             Phase::Expired(after) => {
-                let mut ids = group.expired(&mut conn, &after, limit).await?;
+                let mut ids = group.pending(&mut conn, &after, limit, group.lease).await?;
                 let next = match ids.last().filter(|_| ids.len() == limit) {
                     Some(last) => Phase::Expired(last.clone()),
                     None => Phase::New {
@@ -96,22 +128,47 @@ impl Consumer {
                 // Our own leases have expired too if this process was suspended, or their entries were trimmed.
                 let in_flight: HashSet<_> = self.state.unsettled(|_| true).into_iter().collect();
                 ids.retain(|id| !in_flight.contains(id));
-                let entries = group.claim(&mut conn, &ids, group.lease).await?;
-                (group.recover(&mut conn, entries).await?, next)
+                (self.claim(&mut conn, &ids, group.lease).await?, next)
             }
             Phase::New { until, end } => {
                 let left = until.saturating_duration_since(Instant::now());
                 // `BLOCK 0` would wait forever.
                 let wait = end.as_deref().zip(Some(left + Duration::from_millis(1)));
-                let (entries, last) = group.read_new(&mut conn, limit, wait).await?;
+                let turn = self.turn.as_ref().map(|it| it.name.as_str());
+                let (entries, last) = group.read_new(&mut conn, limit, wait, &seen, turn).await?;
+                if last != "$" {
+                    seen.clone_from(&last);
+                }
                 let end = (entries.len() < limit).then_some(last);
                 let next = Phase::New { until, end };
                 let is_over = Instant::now() >= until;
                 (entries, if is_over { expired() } else { next })
             }
         };
-        *self.reader.lock() = Some((conn, next));
+        *self.reader.lock() = Some((conn, next, seen));
         Ok(entries)
+    }
+
+    async fn claim(
+        &self,
+        conn: &mut MultiplexedConnection,
+        ids: &[String],
+        idle: Duration,
+    ) -> RedisResult<Vec<Entry>> {
+        let entries = self.group.claim(conn, ids, idle).await?;
+        if !entries.is_empty() {
+            self.renew_turn(conn).await?;
+        }
+        self.group.recover(conn, entries).await
+    }
+
+    async fn renew_turn(&self, conn: &mut MultiplexedConnection) -> RedisResult<()> {
+        match &self.turn {
+            Some(turn) if !turn.renew(&self.group, conn).await? => {
+                Err((ErrorKind::Client, "another process has taken over").into())
+            }
+            _ => Ok(()),
+        }
     }
 
     fn describe(&self, error: &RedisError) -> String {
@@ -143,9 +200,7 @@ impl PullBroker for Consumer {
             read = self.read(limit) => read.map_err(|error| self.describe(&error))?,
         };
         let deliver = |entry: Entry| {
-            // Claims store this, so its format must not change. An entry's id begins with its time.
-            let broker_id = [&*self.group.stream, &entry.id].join(":");
-            let envelope = entry.envelope(&self.payload_field).broker_id(broker_id);
+            let envelope = entry.delivered(&self.group.stream, &self.payload_field);
             let delivery = Delivery::new(envelope, next_token())
                 .redelivered(entry.earlier_deliveries > 0)
                 .earlier_deliveries(Some(entry.earlier_deliveries));
@@ -181,5 +236,14 @@ impl PullBroker for Consumer {
     /// Sends the command even for no entries, which keeps the connection open and detects its loss.
     async fn extend(&self, ids: Vec<String>) {
         self.set_idle(&ids, Duration::ZERO).await;
+        if let Err(error) = self.renew_turn(&mut self.conn.clone()).await {
+            self.state.fail(self.describe(&error));
+        }
+    }
+
+    async fn leave(&self) {
+        if let Some(turn) = &self.turn {
+            turn.release(&self.group, &mut self.conn.clone()).await;
+        }
     }
 }

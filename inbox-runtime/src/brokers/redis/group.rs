@@ -86,6 +86,29 @@ const FIND_GAP: &str = "
     end
     return {last, unread, removed}";
 
+/// Reads new entries. This is a script because a read cannot be undone: it must not happen after this reader has lost
+/// its turn, nor after the group was moved back, until the inbox has checked the new position.
+const READ_NEW: &str = "
+    local stream, group, consumer, count, seen, turn = KEYS[1], ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+    local function find(name, ...)
+        for _, fields in ipairs(redis.call('XINFO', ...)) do
+            local one = {}
+            for n = 1, #fields, 2 do one[fields[n]] = fields[n + 1] end
+            if one.name == name then return one end
+        end
+    end
+    local function padded(id)
+        return (id:gsub('%d+', function(part) return string.rep('0', 20 - #part) .. part end))
+    end
+    local state = find(group, 'GROUPS', stream)
+    if state and padded(state['last-delivered-id']) < padded(seen) then
+        return redis.error_reply('ERR the group was moved back')
+    end
+    if turn ~= '' and not find(turn, 'CONSUMERS', stream, group) then
+        return redis.error_reply('ERR another process has taken over')
+    end
+    return redis.call('XREADGROUP', 'GROUP', group, consumer, 'COUNT', count, 'STREAMS', stream, '>')";
+
 /// The result of [`FIND_GAP`], which is `None` if the group does not exist.
 type Position = Option<(String, i64, i64)>;
 
@@ -118,7 +141,7 @@ impl Group {
         command
     }
 
-    fn script(&self, text: &str) -> Cmd {
+    pub(super) fn script(&self, text: &str) -> Cmd {
         let mut command = cmd("EVAL");
         command.arg((text, 1, &self.stream, &self.name));
         command
@@ -212,13 +235,6 @@ impl Group {
             .await
     }
 
-    fn read(&self, after: &str, count: usize) -> Cmd {
-        let mut read = cmd("XREADGROUP");
-        read.arg(("GROUP", &self.name, &self.consumer, "COUNT", count))
-            .arg(("STREAMS", &self.stream, after));
-        read
-    }
-
     /// Reads this consumer's pending entries `after` an id.
     pub(super) async fn read_pending(
         &self,
@@ -226,14 +242,16 @@ impl Group {
         after: &str,
         count: usize,
     ) -> RedisResult<Vec<Entry>> {
-        self.read(after, count)
+        cmd("XREADGROUP")
+            .arg(("GROUP", &self.name, &self.consumer, "COUNT", count))
+            .arg(("STREAMS", &self.stream, after))
             .query_async(conn)
             .await
             .map(entries_of)
     }
 
     /// Reads new entries, and returns them with the group's last id. With `wait`, it first waits for that long until
-    /// the stream has an entry after that id.
+    /// the stream has an entry after that id. Fails if the group is behind the id that this reader has `seen`.
     ///
     /// A read passes a gap without a trace, so the same round trip looks for one just before. That is why the read
     /// itself must not block.
@@ -242,6 +260,8 @@ impl Group {
         conn: &mut Connection,
         count: usize,
         wait: Option<(&str, Duration)>,
+        seen: &str,
+        turn: Option<&str>,
     ) -> RedisResult<(Vec<Entry>, String)> {
         let mut pipeline = redis::pipe();
         match wait {
@@ -253,7 +273,10 @@ impl Group {
             None => pipeline.cmd("XLEN").arg(&self.stream),
         };
         pipeline.add_command(self.script(FIND_GAP)).arg(true);
-        pipeline.add_command(self.read(">", count)).ignore_errors();
+        pipeline.add_command(self.script(READ_NEW));
+        pipeline
+            .arg((&self.consumer, count, seen, turn.unwrap_or_default()))
+            .ignore_errors();
         let (waited, position, read): (RedisResult<Value>, RedisResult<Position>, RedisResult<_>) =
             pipeline.query_async(conn).await?;
         // A failed check must not stop the consumer. `find_gap` runs the same script, and reports its errors.
@@ -267,22 +290,17 @@ impl Group {
         Ok((entries, last))
     }
 
-    /// Returns the ids of entries whose leases have expired, `after` an id.
-    pub(super) async fn expired(
+    /// Returns the ids of the entries that have been `idle` for that long, `after` an id.
+    pub(super) async fn pending(
         &self,
         conn: &mut Connection,
         after: &str,
         count: usize,
+        idle: Duration,
     ) -> RedisResult<Vec<String>> {
         let pending: Vec<(String, Value, Value, Value)> = self
             .command("XPENDING")
-            .arg((
-                "IDLE",
-                self.lease.as_millis(),
-                format!("({after}"),
-                "+",
-                count,
-            ))
+            .arg(("IDLE", idle.as_millis(), format!("({after}"), "+", count))
             .query_async(conn)
             .await?;
         Ok(pending.into_iter().map(|(id, ..)| id).collect())

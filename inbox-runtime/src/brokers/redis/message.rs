@@ -48,6 +48,13 @@ impl Entry {
         UNIX_EPOCH.checked_add(Duration::from_millis(milliseconds.parse().ok()?))
     }
 
+    /// Returns the entry as a message of this stream.
+    pub(super) fn delivered(&self, stream: &str, payload_field: &str) -> Envelope {
+        // Claims store this, so its format must not change. An entry's id begins with its time.
+        self.envelope(payload_field)
+            .broker_id([stream, &self.id].join(":"))
+    }
+
     pub(super) fn envelope(&self, payload_field: &str) -> Envelope {
         let (mut payload, mut headers) = (None, Headers::new());
         for [name, value] in self.fields.as_chunks().0 {

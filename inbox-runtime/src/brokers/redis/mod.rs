@@ -4,12 +4,14 @@ mod assignment;
 mod broker;
 mod cluster;
 mod group;
+mod log;
 mod message;
 mod publisher;
 mod replicas;
 mod sentinel;
 mod server;
 mod source;
+mod turn;
 
 pub use broker::Redis;
 pub use publisher::RedisPublisher;

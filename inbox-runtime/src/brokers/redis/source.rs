@@ -2,12 +2,13 @@
 
 use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use inbox_core::adapter::{
-    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, QueueDepth, Reservation, Source,
-    SourceError,
+    Assignment, BrokerInfo, Capabilities, ConsumerLimits, Gap, Log, QueueDepth, Reservation,
+    Source, SourceError,
 };
 use inbox_core::{Envelope, Place};
 use redis::aio::MultiplexedConnection;
@@ -23,11 +24,8 @@ use crate::brokers::queue_name;
 const LEASE: Duration = Duration::from_secs(30);
 const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60 * 60);
 
-const ORDER_REMEDY: &str =
-    "receive in one process, and give its source a `consumer_name` that survives a restart";
-
 /// Must be well above the time that a read can block.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A source that reads a Redis stream as a member of a consumer group.
 ///
@@ -63,6 +61,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// If an entry has no [payload field](Self::payload_field), its payload is a JSON object of its fields. Redis values
 /// are untyped, so `amount 100` becomes `{"amount":"100"}`. A value that is not UTF-8 becomes an array of bytes.
 ///
+/// # Ordering
+///
+/// If a handler has `order_by`, one process at a time reads the stream, unless the source is
+/// [`unordered`](crate::SourceConfig::unordered). The others are ready. One of them takes over, beginning with all pending
+/// entries, as soon as the reader has stopped, or six seconds after it has died (the [lease](Self::lease), if that is
+/// shorter). `XINFO CONSUMERS` shows the reader's turn as a consumer named `inbox:reader:..`.
+///
 /// # Missing stream or group
 ///
 /// The source creates the stream and the group whenever they are missing, at startup or later. A new group starts at
@@ -97,12 +102,27 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// source can check the server's version, eviction policy and persistence.
 #[derive(Debug, Clone)]
 pub struct RedisSource {
-    broker: Redis,
-    group: Group,
-    /// Whether the user has named the consumer. A host name may change with each restart.
-    is_named: bool,
-    payload_field: String,
+    pub(super) broker: Redis,
+    pub(super) group: Group,
+    needs_order: NeedsOrder,
+    pub(super) payload_field: String,
     depth_connection: IdleConnection<MultiplexedConnection>,
+}
+
+/// What the last [`inspect`](Source::inspect) was told. A clone may go to another inbox, so it has its own value.
+#[derive(Debug, Default)]
+struct NeedsOrder(AtomicBool);
+
+impl NeedsOrder {
+    fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Clone for NeedsOrder {
+    fn clone(&self) -> Self {
+        Self(self.get().into())
+    }
 }
 
 impl Redis {
@@ -126,7 +146,7 @@ impl Redis {
                 lease: LEASE,
                 skipped: Skipped::default(),
             },
-            is_named: false,
+            needs_order: NeedsOrder::default(),
             payload_field: message::PAYLOAD.to_owned(),
             depth_connection: IdleConnection::new(),
         }
@@ -144,7 +164,7 @@ impl RedisSource {
     ///
     /// Defaults to the host name on Linux and Windows, and to `inbox` elsewhere.
     ///
-    /// An instance that restarts with the same name gets its pending entries immediately, without waiting for their
+    /// The name does not affect the [order](Self#ordering). Without one, an instance that restarts with the same name gets its pending entries immediately, without waiting for their
     /// leases to expire. If two instances share a name, nothing is lost, but the one that connects receives duplicates
     /// of the other's in-flight entries. When a source opens, it deletes the consumers that have no pending entries and
     /// have been idle for longer than the lease.
@@ -159,7 +179,6 @@ impl RedisSource {
     #[must_use]
     pub fn consumer_name(mut self, name: impl Into<String>) -> Self {
         self.group.consumer = name.into();
-        self.is_named = true;
         self
     }
 
@@ -226,7 +245,7 @@ impl RedisSource {
         Ok(info.check(BrokerInfo::new(self.capabilities())))
     }
 
-    fn failed(&self, error: &RedisError) -> SourceError {
+    pub(super) fn failed(&self, error: &RedisError) -> SourceError {
         let error = cluster::explain(error);
         SourceError::new(format!("cannot use {}: {error}", self.group))
     }
@@ -244,10 +263,7 @@ impl Source for RedisSource {
             .counts_deliveries(true)
             .has_broker_ids(true)
             .lease(self.group.lease)
-            // A consumer reads its own pending entries first, but those of others only after their leases.
-            .redelivers_in_order(self.is_named)
-            .reorders(!self.is_named)
-            .order_remedy(ORDER_REMEDY)
+            .redelivers_in_order(self.needs_order.get())
     }
 
     fn id_places(&self) -> Vec<Place> {
@@ -258,6 +274,10 @@ impl Source for RedisSource {
         let Group { stream, name, .. } = &self.group;
         let queue = format!("the group `{name}` of the Redis stream `{stream}`");
         Some(queue_name::join(&queue, &self.broker.name()))
+    }
+
+    fn log(&self) -> Option<&dyn Log> {
+        Some(self)
     }
 
     fn reservations(&self) -> Vec<Reservation> {
@@ -307,7 +327,10 @@ impl Source for RedisSource {
         history.map_err(|error| self.failed(&error))
     }
 
-    async fn inspect(&self, _limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+    async fn inspect(&self, limits: &ConsumerLimits) -> Result<BrokerInfo, SourceError> {
+        self.needs_order
+            .0
+            .store(limits.needs_order, Ordering::Relaxed);
         let mut conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
         let broker_info = self.read_settings(&mut conn).await;
         broker_info.map_err(|error| self.failed(&error))
@@ -329,7 +352,12 @@ impl Source for RedisSource {
         let read_conn = self.broker.connect(RESPONSE_TIMEOUT).await?;
         let (group, field) = (self.group.clone(), self.payload_field.clone());
         Ok(assignment::open(
-            group, ack_conn, read_conn, prefetch, field,
+            group,
+            ack_conn,
+            read_conn,
+            prefetch,
+            field,
+            self.needs_order.get(),
         ))
     }
 }

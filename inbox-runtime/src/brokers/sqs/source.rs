@@ -276,6 +276,18 @@ impl Source for SqsSource {
         Some(format!("the queue `{}`", self.queue.url))
     }
 
+    fn queues(&self) -> Vec<String> {
+        let (account, name) = self
+            .queue
+            .url
+            .rsplit_once('/')
+            .unwrap_or(("", &self.queue.url));
+        vec![crate::brokers::queue_name::join(
+            &format!("the queue `{name}`"),
+            &format!("sqs:{account}"),
+        )]
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let queue = format!("the queue `{}`", self.queue.url);
         vec![sole_reader(self.system(), &queue)]

@@ -275,6 +275,13 @@ impl Source for Webhook {
         self.settings.problems()
     }
 
+    fn queues(&self) -> Vec<String> {
+        vec![crate::brokers::queue_name::join(
+            &format!("the endpoint `{}`", self.settings.path),
+            self.system(),
+        )]
+    }
+
     fn reservations(&self) -> Vec<Reservation> {
         let endpoint = format!("the endpoint `{}`", self.settings.path);
         vec![sole_reader(Arc::as_ptr(&self.requests), &endpoint)]

@@ -16,6 +16,7 @@ pub(super) mod outbox;
 pub(super) mod reassign;
 pub(super) mod rerun;
 mod rerun_letters;
+pub(super) mod retire;
 pub(super) mod scan;
 pub(super) mod traces;
 pub(super) mod waiting;

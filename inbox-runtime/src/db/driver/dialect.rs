@@ -80,6 +80,10 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
 
     fn table_names(statements: &Self::Statements) -> &TableNames;
 
+    /// Selects the schema and name of each other table in this database that may be an inbox's table of builds, and
+    /// that this role can read.
+    fn other_build_tables(own: &TableNames) -> String;
+
     /// Returns the statements on the delivery path that every database has.
     fn sql(statements: &Self::Statements) -> &SharedSql;
 
@@ -128,7 +132,10 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
 
     /// Returns a statement that follows the creation of the tables, and revokes privileges that must not be defaults.
     #[must_use]
-    fn close_new_tables(_tables: &inbox_core::schema::Tables) -> Option<String> {
+    fn close_new_tables(
+        _tables: &inbox_core::schema::Tables,
+        _new: &[inbox_core::schema::TableKind],
+    ) -> Option<String> {
         None
     }
 

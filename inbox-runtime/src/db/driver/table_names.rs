@@ -19,6 +19,8 @@ pub(crate) struct TableNames {
     pub(in crate::db) consumers: String,
     pub(in crate::db) relay: String,
     pub(in crate::db) namespace: String,
+    pub(in crate::db) builds: String,
+    pub(in crate::db) positions: String,
     /// If the claims are distributed: the function that returns the value of their `tenant` column for a message id.
     pub(in crate::db) tenant: Option<String>,
     /// The unquoted names, with the resolved schema.
@@ -43,6 +45,8 @@ impl TableNames {
             consumers: qualified(TableKind::Consumers),
             relay: qualified(TableKind::Relay),
             namespace: qualified(TableKind::Namespace),
+            builds: qualified(TableKind::Builds),
+            positions: qualified(TableKind::Positions),
             tenant: None,
             plain,
         }

@@ -68,6 +68,16 @@ impl Dialect for MySql {
         format!("{}:{}/{schema}", options.get_host(), options.get_port())
     }
 
+    fn other_build_tables(own: &TableNames) -> String {
+        let name = Self::text_literal(own.plain.name(inbox_core::schema::TableKind::Builds));
+        let schema = Self::text_literal(own.plain.schema_name().unwrap_or_default());
+        format!(
+            "SELECT table_schema, table_name FROM information_schema.tables \
+             WHERE table_schema IN (DATABASE(), {schema}) AND RIGHT(table_name, 7) = '_builds' \
+             AND NOT (table_schema = {schema} AND table_name = {name})"
+        )
+    }
+
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables
     }

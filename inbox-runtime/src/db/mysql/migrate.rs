@@ -12,7 +12,10 @@ use crate::db::driver::query::{Query, run};
 use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 use crate::db::startup::schema::Catalog as _;
 
-pub(super) const FILES: Files = [include_str!("../../../migrations/mysql/0001_inbox.sql")];
+pub(super) const FILES: Files = [
+    include_str!("../../../migrations/mysql/0001_inbox.sql"),
+    include_str!("../../../migrations/mysql/0002_builds.sql"),
+];
 
 /// How many seconds a migration waits for another one.
 const WAIT: u64 = 60;

@@ -18,7 +18,6 @@ use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::consumers::{ConsumerRow, ConsumerRows, RecordedRetention};
 use crate::db::tables::erase::{Erasable, ErasableRow, IS_NOT_ERASED};
-use crate::db::tables::holds::Holds;
 use crate::db::tables::reports::{Report, ReportRows};
 use crate::db::tables::stored::IS_REPLAY_OF_LETTER;
 use crate::db::tables::ticks::{and_is_none_of, last_ticks};
@@ -50,7 +49,7 @@ pub(crate) struct Expiry {
     pub(crate) margin: Duration,
     /// When this was read, by the database's clock.
     pub(in crate::db) read_at: SystemTime,
-    /// The start of the owner's [hold](Holds), if it has one that applies to these rows.
+    /// The start of the owner's [hold](crate::db::Holds), if it has one that applies to these rows.
     pub(in crate::db) held_since: Option<SystemTime>,
     /// Whether the owner has partitions of such rows, which expire too.
     pub(crate) has_partitions: bool,
@@ -148,7 +147,7 @@ pub(crate) async fn read_expiries<Db: Dialect>(
     );
     let owners = all_rows::<Db>(conn, select).await?;
     // These come second, because a resume moves the start of a hold from the record to them.
-    let holds: Holds = ReportRows::<Db>::new(conn, statements).latest().await?;
+    let (holds, _) = ReportRows::<Db>::new(conn, statements).holds().await?;
     let mut all = Vec::new();
     for row in owners {
         let read_at = row.time("now_micros")?;

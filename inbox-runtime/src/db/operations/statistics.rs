@@ -209,6 +209,44 @@ impl<Db: Storage> StatisticsRows<'_, Db> {
         ))
     }
 
+    /// Returns `true` if a consumer has a row without an id, or a message has been dead-lettered without one `since`.
+    pub(crate) async fn has_unidentified(
+        &mut self,
+        consumer: &str,
+        since: SystemTime,
+    ) -> sqlx::Result<bool> {
+        let TableNames {
+            messages,
+            dead_letters,
+            ..
+        } = self.tables;
+        let select = Query::<Db>::new(format!(
+            "SELECT 1 FROM {messages} WHERE message_id IS NULL AND consumer_name = $1 \
+             UNION ALL SELECT 1 FROM {dead_letters} WHERE message_id IS NULL AND last_failed_at >= {} LIMIT 1",
+            time_literal::<Db>(since),
+        ));
+        Ok(select
+            .uncached()
+            .id(consumer)
+            .optional(self.conn)
+            .await?
+            .is_some())
+    }
+
+    /// Returns `true` if a consumer has a claim, a row or a dead letter with this id.
+    pub(crate) async fn knows(&mut self, key: ClaimKey<'_>) -> sqlx::Result<bool> {
+        // A row may become a dead letter or a claim meanwhile, so it comes first.
+        for table in [&self.tables.messages, &self.tables.dead_letters] {
+            let select = key.query::<Db>(format!("SELECT 1 FROM {table} WHERE {BY_KEY} LIMIT 1"));
+            if select.uncached().optional(self.conn).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(claim::select::<Db>(self.conn, self.tables, key, "1")
+            .await?
+            .is_some())
+    }
+
     /// Returns `true` if no table has a message that was sent at `time`, although its consumer has an older claim.
     ///
     /// That claim shows that the consumer already existed, and that the purge has not reached `time`. The last
@@ -218,23 +256,10 @@ impl<Db: Storage> StatisticsRows<'_, Db> {
         key: ClaimKey<'_>,
         time: SystemTime,
     ) -> sqlx::Result<bool> {
-        let TableNames {
-            messages,
-            dead_letters,
-            processed,
-            partitioned,
-            ..
-        } = self.tables;
-        for table in [messages, dead_letters] {
-            let select = key.query::<Db>(format!("SELECT 1 FROM {table} WHERE {BY_KEY} LIMIT 1"));
-            if select.uncached().optional(self.conn).await?.is_some() {
-                return Ok(false);
-            }
-        }
-        let claim = claim::select::<Db>(self.conn, self.tables, key, "1").await?;
-        if claim.is_some() {
+        if self.knows(key).await? {
             return Ok(false);
         }
+        let (processed, partitioned) = (&self.tables.processed, &self.tables.partitioned);
         let mut records = ConsumerRows::<Db>::new(self.conn, self.statements);
         let record = records.get(key.consumer).await?;
         let mut others =

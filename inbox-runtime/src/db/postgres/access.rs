@@ -14,9 +14,9 @@ use crate::db::startup::inspect::Finding;
 const WEB_ROLES: &str = "SELECT rolname FROM pg_roles WHERE rolname IN ('anon', 'authenticated') AND rolname <> current_user";
 
 /// Returns the quoted names of all tables.
-pub(super) fn all_tables(tables: &Tables) -> Vec<String> {
+pub(super) fn quoted(tables: &Tables, kinds: &[TableKind]) -> Vec<String> {
     let quoted = |&kind| Postgres::quoted_table(tables, kind);
-    TableKind::ALL.iter().map(quoted).collect()
+    kinds.iter().map(quoted).collect()
 }
 
 /// Returns a statement that takes back what default privileges have granted on new tables, on their sequences, and on
@@ -45,7 +45,7 @@ pub(super) async fn check(
     names: &TableNames,
 ) -> sqlx::Result<Option<Finding>> {
     let oid = |name: &str| format!("to_regclass({})", text(name));
-    let tables = list(&all_tables(&names.plain), |name| oid(name));
+    let tables = list(&quoted(&names.plain, TableKind::ALL), |name| oid(name));
     let (partitioned, outbox) = (oid(&names.partitioned), oid(&names.outbox));
     let select = format!(
         "SELECT string_agg(DISTINCT format('%I.%I', nspname, relname), ', '), string_agg(DISTINCT role, ', ') \

@@ -137,6 +137,16 @@ impl Dialect for Postgres {
         }
     }
 
+    fn other_build_tables(own: &TableNames) -> String {
+        let name = Self::text_literal(own.plain.name(inbox_core::schema::TableKind::Builds));
+        let schema = Self::text_literal(own.plain.schema_name().unwrap_or_default());
+        format!(
+            "SELECT nspname::text, relname::text FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+             WHERE relkind = 'r' AND right(relname, 7) = '_builds' AND NOT (nspname = {schema} AND relname = {name}) \
+             AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')"
+        )
+    }
+
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables
     }
@@ -160,8 +170,11 @@ impl Dialect for Postgres {
         }
     }
 
-    fn close_new_tables(tables: &inbox_core::schema::Tables) -> Option<String> {
-        Some(access::revoke_defaults(&access::all_tables(tables)))
+    fn close_new_tables(
+        tables: &inbox_core::schema::Tables,
+        new: &[inbox_core::schema::TableKind],
+    ) -> Option<String> {
+        Some(access::revoke_defaults(&access::quoted(tables, new)))
     }
 
     fn drop_other_objects(tables: &inbox_core::schema::Tables) -> Vec<String> {

@@ -14,7 +14,10 @@ use crate::db::driver::query::run;
 use crate::db::driver::table_names::TableNames;
 use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 
-pub(super) const FILES: Files = [include_str!("../../../migrations/postgres/0001_inbox.sql")];
+pub(super) const FILES: Files = [
+    include_str!("../../../migrations/postgres/0001_inbox.sql"),
+    include_str!("../../../migrations/postgres/0002_builds.sql"),
+];
 
 /// All inboxes of a database share this lock, because they may create the same schema. The key is "inbox" in ASCII.
 const LOCK: &str = "SELECT pg_advisory_xact_lock(x'696e626f78'::bigint)";

@@ -57,6 +57,14 @@ impl Dialect for Sqlite {
         absolute.as_deref().unwrap_or(file).display().to_string()
     }
 
+    fn other_build_tables(own: &TableNames) -> String {
+        let name = Self::text_literal(own.plain.name(inbox_core::schema::TableKind::Builds));
+        format!(
+            "SELECT 'main', name FROM main.sqlite_master \
+             WHERE type = 'table' AND name GLOB '*_builds' AND name <> {name} COLLATE NOCASE"
+        )
+    }
+
     fn table_names(statements: &Statements) -> &TableNames {
         &statements.tables
     }

@@ -22,7 +22,10 @@ use crate::db::driver::checkout::Checkout;
 use crate::db::startup::inspect::{InspectOptions, Inspection};
 use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 
-const FILES: Files = [include_str!("../../../migrations/sqlite/0001_inbox.sql")];
+const FILES: Files = [
+    include_str!("../../../migrations/sqlite/0001_inbox.sql"),
+    include_str!("../../../migrations/sqlite/0002_builds.sql"),
+];
 
 impl InboxDatabase for Sqlite {}
 

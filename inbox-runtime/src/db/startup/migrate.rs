@@ -112,11 +112,18 @@ pub(crate) fn migrations<'a, Db: Dialect>(
             }
         })
     };
-    // Only the first migration creates tables.
-    let mut closing = Db::close_new_tables(tables).map(|sql| format!("\n{sql};\n"));
-    let files = files
-        .iter()
-        .map(move |sql| replace_words(sql, &rename) + &closing.take().unwrap_or_default());
+    let files = files.iter().map(move |sql| {
+        let creates = |kind: &TableKind| {
+            let mut lines = sql.lines().filter(|it| it.starts_with("CREATE TABLE"));
+            lines.any(|line| {
+                line.split(' ')
+                    .any(|it| it == Tables::default().name(*kind))
+            })
+        };
+        let created = Vec::from_iter(TableKind::ALL.iter().copied().filter(creates));
+        let closing = Db::close_new_tables(tables, &created).map(|sql| format!("\n{sql};\n"));
+        replace_words(sql, &rename) + &closing.unwrap_or_default()
+    });
     MIGRATIONS.into_iter().zip(files)
 }
 

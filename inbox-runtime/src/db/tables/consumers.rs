@@ -41,9 +41,9 @@ pub(crate) struct RecordedRetention {
 
 /// The consumers table on one connection.
 pub(crate) struct ConsumerRows<'c, Db: Dialect> {
-    conn: &'c mut Db::Connection,
+    pub(super) conn: &'c mut Db::Connection,
     table: &'c str,
-    tables: &'c TableNames,
+    pub(super) tables: &'c TableNames,
 }
 
 impl<'c, Db: Dialect> ConsumerRows<'c, Db> {

@@ -6,7 +6,8 @@
 //! A hold ends when the backlog has been gone for a while, or when an operator releases it. If nothing shows that the
 //! consumer is still behind, it ends after one retention period, because not every backlog can be counted.
 //!
-//! All holds are one report, which never expires. The process that merges the reports writes it.
+//! All holds are one row among the reports, which never expires. The process that merges the reports writes it, and so
+//! does each process that has none (`registry/receiving.rs`). If the row cannot be read, nothing is purged.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::ConsumerRow;
 use super::reports::{Report, ReportRows};
-use crate::db::driver::dialect::Dialect;
+use crate::db::driver::dialect::{Dialect, as_micros};
+use crate::db::driver::query::{all_rows, one_row};
 
 /// This exceeds [`RESOLUTION`] plus the longest time between two merges.
 const LONG_STOP: Duration = Duration::from_mins(10);
@@ -80,6 +82,13 @@ impl Holds {
         });
         let earlier = earlier.map(|it| it.held_since);
         interrupted_at.into_iter().chain(earlier).min()
+    }
+
+    /// Returns `true` if the consumer has been seen receiving, so that its stop would begin a hold.
+    pub(crate) fn knows(&self, consumer: &str) -> bool {
+        self.0
+            .get(consumer)
+            .is_some_and(|it| it.receiving_at.is_some())
     }
 
     /// Updates the consumers in `progress`, which are receiving, and forgets those that have no record.
@@ -188,6 +197,34 @@ fn follow(time: SystemTime, now: SystemTime) -> SystemTime {
 }
 
 impl<Db: Dialect> ReportRows<'_, Db> {
+    /// Returns the holds, and their `written_at` if the row exists. Fails if it cannot be read.
+    pub(crate) async fn holds(&mut self) -> sqlx::Result<(Holds, Option<SystemTime>)> {
+        let select = format!(
+            "SELECT report, {} FROM {} WHERE kind = '{}'",
+            as_micros::<Db>("written_at"),
+            self.table,
+            Holds::KIND,
+        );
+        let Some(row) = all_rows::<Db>(self.conn, select).await?.pop() else {
+            return Ok((Holds::default(), None));
+        };
+        let holds = serde_json::from_slice(&row.bytes("report")?).map_err(|error| {
+            sqlx::Error::Protocol(format!(
+                "the holds on claims cannot be read ({error}), so nothing is purged; once every consumer has caught \
+                 up, run: DELETE FROM {} WHERE kind = '{}';",
+                self.table,
+                Holds::KIND,
+            ))
+        })?;
+        Ok((holds, Some(row.time("written_at_micros")?)))
+    }
+
+    /// Returns the database's time, by which holds begin and end.
+    pub(crate) async fn now(&mut self) -> sqlx::Result<SystemTime> {
+        let select = format!("SELECT {}", Db::epoch_microseconds(Db::CURRENT_TIME));
+        one_row::<Db>(self.conn, select).await?.time(0)
+    }
+
     /// Writes the holds, unless they have changed since they were read with this `written_at`, or found missing.
     pub(crate) async fn put_holds(
         &mut self,

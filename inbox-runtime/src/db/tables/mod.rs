@@ -3,6 +3,7 @@
 //! `stored/` and `outbox/` build on the files here. `filter`, `erase`, `position` and `standbys` serve several tables.
 
 pub(super) mod attempts;
+pub(super) mod builds;
 pub(super) mod claim;
 pub(super) mod consumers;
 pub(super) mod dead_letters;
@@ -11,6 +12,7 @@ pub(super) mod erase;
 pub(super) mod filter;
 mod gaps;
 pub(super) mod holds;
+pub(super) mod marks;
 pub(super) mod namespace;
 pub(super) mod outbox;
 pub(super) mod partitions;

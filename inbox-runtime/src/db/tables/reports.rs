@@ -231,6 +231,6 @@ impl<Db: Dialect> ReportRows<'_, Db> {
     }
 }
 
-fn to_json(report: &impl Serialize) -> sqlx::Result<String> {
+pub(super) fn to_json(report: &impl Serialize) -> sqlx::Result<String> {
     serde_json::to_string(report).map_err(|error| sqlx::Error::Encode(error.into()))
 }

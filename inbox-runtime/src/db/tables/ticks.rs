@@ -1,5 +1,5 @@
-//! Finds the claim of each schedule's last tick, which the purge keeps. Without it, a schedule whose ticks are further
-//! apart than the retention would look new, and a missed tick would raise no alert.
+//! Finds the claim of each schedule's last tick, after which the schedule resumes. The purge keeps it, because ticks can
+//! be further apart than the retention.
 
 use std::collections::BTreeSet;
 
@@ -40,6 +40,41 @@ pub(in crate::db) async fn last_ticks<Db: Dialect>(
         ticks.extend(last.map(|id| LastTick { prefix, id }));
     }
     Ok(ticks)
+}
+
+#[cfg(feature = "cron")]
+impl<Db: Dialect> super::consumers::ConsumerRows<'_, Db> {
+    /// Returns the times in the ids of the last ticks that a consumer has processed from the schedule `name`.
+    pub(crate) async fn last_ticks_of(
+        &mut self,
+        row: &super::consumers::ConsumerRow,
+        name: &str,
+    ) -> sqlx::Result<Vec<String>> {
+        // No index finds an id in the partitions. Ticks that are rarer than this are cheap to send again.
+        const SEARCHED_CLAIMS: u32 = 100_000;
+        let recent = row.partitioned_from.map(|_| {
+            format!(
+                "(SELECT message_id, consumer_name FROM {} WHERE consumer_name = $3 \
+                 ORDER BY created_at DESC LIMIT {SEARCHED_CLAIMS}) AS recent",
+                self.tables.partitioned
+            )
+        });
+        let mut ticks = Vec::new();
+        for table in recent.iter().chain([&self.tables.processed]) {
+            ticks.extend(last_ticks::<Db>(self.conn, table, &row.name, &row.id_rules).await?);
+        }
+        let time = |tick: LastTick| {
+            let scope = tick.prefix.strip_suffix('@')?.strip_suffix(name)?;
+            let is_own = scope.is_empty() || scope.find('/') == Some(scope.len() - 1);
+            Some(
+                tick.id
+                    .strip_prefix(&tick.prefix)
+                    .filter(|_| is_own)?
+                    .to_owned(),
+            )
+        };
+        Ok(ticks.into_iter().filter_map(time).collect())
+    }
 }
 
 /// Returns a condition that leaves out these ticks, beginning with `AND`, or nothing if there are none.

@@ -2,6 +2,7 @@
 
 pub(super) mod age;
 pub(super) mod blocking_session;
+pub(super) mod build;
 pub(super) mod content;
 pub(super) mod dead_letter;
 pub(super) mod failure_text;

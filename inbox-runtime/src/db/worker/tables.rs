@@ -1,15 +1,17 @@
 //! What a session reads and writes besides its claims.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::rerun;
 use super::session::Session;
 use crate::db::database::InboxDatabase;
 use crate::db::driver::begin::Begin;
 use crate::db::tables::attempts::AttemptRows;
+use crate::db::tables::builds::BuildRows;
 use crate::db::tables::claim::{self, AttemptCounts, Claim, ClaimKey, ClaimMark};
 use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::marks::MarkRows;
 use crate::db::tables::outbox::OutboxRows;
 use crate::db::tables::rate_limits::RateLimitRows;
 use crate::db::tables::relay::RelayRows;
@@ -32,13 +34,20 @@ macro_rules! tables {
 impl<Db: InboxDatabase> Session<Db> {
     tables! {
         attempts: AttemptRows,
+        builds: BuildRows,
         consumers: ConsumerRows,
         dead_letters: DeadLetterRows,
+        marks: MarkRows,
         messages: StoredRows,
         outbox: OutboxRows,
         rate_limits: RateLimitRows,
         relay: RelayRows,
         reports: ReportRows,
+    }
+
+    /// Returns the database's time.
+    pub(crate) async fn now(&mut self) -> sqlx::Result<SystemTime> {
+        Db::now(self.backend.parts().0).await
     }
 
     /// Returns the steps of a message, in the open transaction.

@@ -158,8 +158,12 @@ pub enum AlertKind {
     Paused,
     /// An outbox message has waited for a minute or more to be sent, or a resend is failing or has no relay.
     OutboxBehind,
-    /// Only some of a queue's processes handle a consumer, or one of its message types.
+    /// Only some of a queue's processes handle a consumer or one of its message types, and the others do not
+    /// [keep its messages](crate::guide::deploying#adding-and-removing-subscriptions).
     PartlyDeployed,
+    /// Messages are kept for a subscription that no running process has, and that no operator has
+    /// [retired](crate::admin::Admin::retire).
+    SubscriptionMissing,
     /// Dead letters block some of a consumer's ordering keys.
     BlockedKeys,
     /// A consumer's backlog would take [too long](crate::InboxBuilder::behind_threshold) at its current throughput.

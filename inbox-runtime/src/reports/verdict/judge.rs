@@ -24,6 +24,7 @@ pub(crate) fn judge(facts: &Facts<'_>, mut found: Vec<Alert>) -> Vec<Alert> {
     found.extend(processes::crash_loops(facts.reports, facts.now));
     found.extend(processes::not_counting(facts));
     found.extend(processes::partly_deployed(&running));
+    found.extend(processes::unsubscribed(&running));
     found.extend(rows::dead_letters(facts.counts));
     found.extend(rows::blocking(facts.counts));
     found.extend(rows::outbox(facts.counts, &running));

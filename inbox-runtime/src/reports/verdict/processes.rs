@@ -7,8 +7,8 @@ use super::facts::{Facts, about};
 use crate::db::Timestamped;
 use crate::observe::{Alert, AlertDetail, AlertKind, Subject, stale_verdict};
 use crate::reports::documents::{ProcessReport, elapsed};
-use crate::settings::is_same_queue;
-use crate::wording::{quoted, span};
+use crate::settings::{Subscription, is_same_queue};
+use crate::wording::{quoted, shell_word, span};
 
 #[cfg(test)]
 mod tests;
@@ -196,25 +196,85 @@ pub(super) fn not_counting(facts: &Facts<'_>) -> Option<Alert> {
         .then(|| stale_verdict(facts.judged_at))
 }
 
-/// Finds each consumer that takes messages in only some of a queue's processes.
+/// Finds each consumer for which messages are kept, and that no running process has.
+pub(super) fn unsubscribed(running: &[&ProcessReport]) -> Vec<Alert> {
+    let is_taken = |kept: &Subscription| {
+        let mut leases = running.iter().flat_map(|it| &it.leases);
+        let source = kept.source.clone().unwrap_or_default();
+        let typed = kept.message_type.clone().map(|name| (source.clone(), name));
+        leases.any(|it| {
+            it.consumer == kept.consumer
+                && (it.sources.contains(&source)
+                    || typed.as_ref().is_some_and(|typed| it.types.contains(typed)))
+        })
+    };
+    let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
+    for kept in running
+        .iter()
+        .flat_map(|it| &it.keeps)
+        .filter(|it| !is_taken(it))
+    {
+        missing.entry(&kept.consumer).or_default().insert(kept);
+    }
+    let alerts = missing.into_iter().map(|(name, kept)| {
+        let describe = |it: &&Subscription| {
+            let types = it
+                .message_type
+                .as_deref()
+                .map_or("all types".to_owned(), quoted);
+            format!(
+                "{types} from `{}`",
+                it.source.as_deref().unwrap_or_default()
+            )
+        };
+        let messages = Vec::from_iter(kept.iter().map(describe)).join(" and ");
+        let mut command = format!("inbox consumers retire {}", shell_word(name));
+        // The consumer's other subscriptions must stay.
+        if let Some(first) = kept
+            .first()
+            .filter(|_| running.iter().any(|it| it.consumers.contains_key(name)))
+        {
+            let [source, message_type] = [&first.source, &first.message_type]
+                .map(|it| shell_word(it.as_deref().unwrap_or("*")));
+            command += &format!(" --source {source} --type {message_type}");
+        }
+        let detail = AlertDetail::new(format!(
+            "no process runs the consumer `{name}` for {messages}"
+        ))
+        .cause("its messages are kept")
+        .remedy(format!(
+            "deploy it again, or if it was removed on purpose, run `{command}`"
+        ));
+        about(name, AlertKind::SubscriptionMissing, None, detail)
+    });
+    alerts.collect()
+}
+
+/// Finds each consumer that takes messages in only some of a queue's processes, unless the others keep them.
 pub(super) fn partly_deployed(running: &[&ProcessReport]) -> Vec<Alert> {
+    fn names<'a>(
+        all: impl Iterator<Item = &'a Subscription>,
+    ) -> BTreeSet<(&'a str, Option<&'a str>)> {
+        all.map(|it| (it.consumer.as_str(), it.message_type.as_deref()))
+            .collect()
+    }
     let mut readers = BTreeSet::new();
     for report in running {
         for (source, queue) in &report.queues {
             let subscriptions = report.subscriptions_to(source);
-            let taken = subscriptions.map(|it| (it.consumer.as_str(), it.message_type.as_deref()));
-            readers.insert((queue, BTreeSet::from_iter(taken)));
+            readers.insert((queue, names(subscriptions), names(report.keeps.iter())));
         }
     }
     let mut missing = BTreeMap::<_, BTreeSet<_>>::new();
-    for (queue, own) in &readers {
-        for (_, others) in readers
+    for (queue, own, _) in &readers {
+        for (_, others, kept) in readers
             .iter()
-            .filter(|(other, _)| is_same_queue(other, queue))
+            .filter(|(other, ..)| is_same_queue(other, queue))
         {
             for &(name, message_type) in own.difference(others) {
                 // A handler for all types takes this one too.
-                if !others.contains(&(name, None)) {
+                let is_kept = kept.contains(&(name, message_type));
+                if !is_kept && !others.contains(&(name, None)) {
                     let what = message_type.map_or("all types".to_owned(), quoted);
                     missing
                         .entry(name)

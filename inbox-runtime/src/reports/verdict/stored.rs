@@ -84,6 +84,20 @@ fn concerned(facts: &Facts<'_>, alert: &Alert) -> Option<BTreeSet<String>> {
         }
         // A process that reads this verdict has started since.
         (K::NotRunning | K::NotReporting, _, None) => return Some(BTreeSet::new()),
+        (K::SubscriptionMissing, consumer, _) => {
+            let keeps = |it: &&ProcessReport| {
+                it.keeps
+                    .iter()
+                    .any(|it| Some(&it.consumer) == consumer.as_ref())
+            };
+            let keepers = facts.running().into_iter().filter(keeps);
+            return Some(
+                keepers
+                    .flat_map(|it| &it.leases)
+                    .map(|it| it.consumer.clone())
+                    .collect(),
+            );
+        }
         (_, Some(consumer), _) => return Some([consumer.clone()].into()),
         (K::DeadLetters, ..) => &facts.counts.unrouted_sources[..],
         // These are about a message without a handler, and a relay without consumers.

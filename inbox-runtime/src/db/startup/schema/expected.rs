@@ -53,7 +53,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
+pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 15] {
     let claims = ExpectedTable {
         name: tables.name(TableKind::Processed),
         columns: vec![
@@ -285,6 +285,28 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
         expires_by: None,
         privileges: &["SELECT"],
     };
+    let builds = ExpectedTable {
+        name: tables.name(TableKind::Builds),
+        columns: vec![
+            ("name", Id(64), Always),
+            ("revision", Integer(8), Always),
+            ("record", HEADERS, Always),
+        ],
+        keys: &[&["name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
+    let positions = ExpectedTable {
+        name: tables.name(TableKind::Positions),
+        columns: vec![
+            ("source", Id(255), Always),
+            ("consumer_name", CONSUMER, Always),
+            ("record", HEADERS, Always),
+        ],
+        keys: &[&["source", "consumer_name"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE"],
+    };
     // MySQL hides a table from a user without privileges on it. If this one were optional, such a user would pass the
     // check of the version.
     let migrations = ExpectedTable {
@@ -310,6 +332,8 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 13] {
         consumers,
         relay,
         namespace,
+        builds,
+        positions,
         migrations,
     ]
 }

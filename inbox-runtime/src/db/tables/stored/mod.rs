@@ -3,6 +3,7 @@
 //! `kind.rs` says what a row can hold, and `values/status.rs` which statuses it can have.
 
 pub(in crate::db) mod heads;
+pub(in crate::db) mod kept;
 pub(in crate::db) mod key;
 pub(in crate::db) mod kind;
 pub(in crate::db) mod lease;

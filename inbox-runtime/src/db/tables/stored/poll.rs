@@ -33,6 +33,8 @@ pub(crate) struct Poll {
     pub(crate) standbys: RecordedStandbys,
     /// The consumers whose circuit breakers an operator has ever closed, each with the last time.
     pub(crate) breaker_closings: BTreeSet<(String, SystemTime)>,
+    /// The revision of the builds' records.
+    pub(crate) builds: i64,
     /// The time until the next message of any of the consumers is due.
     pub(crate) next_due: Option<Duration>,
 }
@@ -65,6 +67,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             paused: BTreeSet::new(),
             standbys: RecordedStandbys::new(),
             breaker_closings: BTreeSet::new(),
+            builds: first.optional_integer("builds")?.unwrap_or(0),
             next_due: None,
         };
         let names = consumers.iter().map(|it| it.consumer.as_str());
@@ -117,7 +120,7 @@ pub(in crate::db) fn select_lanes<Db: Dialect>(
     from: Position,
 ) -> String {
     let (table, now) = (&tables.messages, Db::CURRENT_TIME);
-    let records = &tables.consumers;
+    let (records, builds) = (&tables.consumers, &tables.builds);
     let names = list(consumers, |it| Db::text_literal(&it.consumer));
     let has_stale = match from == Position::START {
         true => format!(
@@ -154,7 +157,8 @@ pub(in crate::db) fn select_lanes<Db: Dialect>(
     // query fail on a read-only database, which then counts as unavailable.
     format!(
         "SELECT lanes.*, CASE WHEN first_at <= polled_at {is_recent} THEN {next} END AS next_at, \
-             {has_stale} AS has_stale, (SELECT 1 FROM {table} WHERE FALSE {for_update}) AS unused \
+             {has_stale} AS has_stale, (SELECT max(revision) FROM {builds}) AS builds, \
+             (SELECT 1 FROM {table} WHERE FALSE {for_update}) AS unused \
          FROM ( \
              SELECT kinds.polled_at, recorded.consumer_name AS lane, kinds.retries, recorded.standbys, \
                  {closed_at} AS closed_at, \

@@ -1,0 +1,173 @@
+//! Resumes a schedule after the last tick of the consumer that is furthest behind.
+//!
+//! A form of a schedule is its expression and time zone. Running processes record theirs, and the one that was seen
+//! last is in force. A start with any other form begins at that time, so a failed deploy costs the running version no
+//! tick.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use inbox_core::adapter::{Source, SourceError};
+
+use super::checks::RETENTION_MARGIN;
+use super::evidence::{Evidence, unreadable};
+use crate::brokers::cron::{Cron, Resume};
+use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
+use crate::context::Context;
+use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Marks, ScheduleMark};
+use crate::log_mask::masked;
+use crate::routing::Route;
+
+/// How often a running process records its form.
+const INTERVAL: Duration = Duration::from_mins(1);
+
+/// Without an order, a tick can be unfinished although one that is this much later has been processed.
+const MAX_OVERTAKING: Duration = Duration::from_hours(1);
+
+fn as_cron(source: &dyn Source) -> Option<&Cron> {
+    (source as &dyn Any).downcast_ref()
+}
+
+/// Returns a schedule that resumes where the claims end, or `None` for any other source.
+pub(super) async fn resume<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    route: &Route<Db>,
+    source: &dyn Source,
+) -> Result<Option<Arc<dyn Source>>, SourceError> {
+    let Some(cron) = as_cron(source) else {
+        return Ok(None);
+    };
+    let evidence = Evidence::read(cx, route).await.map_err(unreadable)?;
+    // Ticks follow this machine's clock.
+    let (now, retention) = (SystemTime::now(), cx.settings.retention.processed);
+    let mut resume = Resume {
+        since: now,
+        after: now,
+        reach: retention
+            .saturating_sub(RETENTION_MARGIN)
+            .max(retention / 2),
+    };
+    let (mut begins, mut watermark) = (Vec::new(), UNIX_EPOCH);
+    for (consumer, marks) in &evidence.marks {
+        let row = evidence.consumers.iter().find(|it| it.name == *consumer);
+        watermark = watermark.max(row.and_then(|it| it.watermark).unwrap_or(UNIX_EPOCH));
+        let last = last_tick(cx, row, cron)
+            .await
+            .map_err(unreadable)?
+            .filter(|it| *it <= now);
+        let since = since(cron, marks, last, cron.is_resumed())
+            .unwrap_or(now)
+            .min(now);
+        let overtaken = if route.has_order() {
+            Duration::ZERO
+        } else {
+            MAX_OVERTAKING
+        };
+        let after = last
+            .and_then(|it| it.checked_sub(overtaken))
+            .map_or(since, |it| it.max(since));
+        (resume.since, resume.after) = (resume.since.min(since), resume.after.min(after));
+        begins.push((consumer.as_str(), since));
+    }
+    // Another consumer's claims of earlier ticks may be gone.
+    resume.after = resume.after.max(watermark);
+    record(cx, &route.source, cron, Some(&begins))
+        .await
+        .map_err(unreadable)?;
+    Ok(Some(Arc::new(cron.resumed(resume))))
+}
+
+/// Returns since when a consumer has had this form of the schedule, or `None` if it is new or has changed.
+fn since(
+    cron: &Cron,
+    marks: &Marks,
+    last_tick: Option<SystemTime>,
+    is_running: bool,
+) -> Option<SystemTime> {
+    let form = cron.form();
+    let own = marks.schedules.get(&form);
+    // A claim can show that the schedule has run before its form was recorded.
+    let is_earlier = |tick: SystemTime| cron.ticks_at(tick) && own.is_none_or(|it| tick < it.since);
+    if marks.schedules.keys().all(|it| *it == form) && last_tick.is_some_and(is_earlier) {
+        return Some(UNIX_EPOCH);
+    }
+    let latest = marks.schedules.values().map(|it| it.seen_at).max();
+    own.filter(|it| is_running || Some(it.seen_at) == latest)
+        .map(|it| it.since)
+}
+
+async fn last_tick<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    row: Option<&ConsumerRow>,
+    cron: &Cron,
+) -> sqlx::Result<Option<SystemTime>> {
+    let Some(row) = row else { return Ok(None) };
+    let reading = read(
+        &cx.pool,
+        cx.session_config.statements(),
+        |conn, statements| {
+            Box::pin(async move {
+                ConsumerRows::<Db>::new(conn, *statements)
+                    .last_ticks_of(row, cron.name())
+                    .await
+            })
+        },
+    );
+    let times = with_timeout(STATEMENT_LIMIT, "reading the last tick", reading).await?;
+    let times = times
+        .iter()
+        .filter_map(|it| it.parse::<jiff::Timestamp>().ok());
+    Ok(times.max().and_then(|it| it.try_into().ok()))
+}
+
+/// Keeps recording that this process runs its form of a schedule, for the last time at the shutdown.
+pub(super) async fn watch<Db: InboxDatabase>(
+    cx: Arc<Context<Db>>,
+    name: String,
+    source: Arc<dyn Source>,
+) {
+    let Some(cron) = as_cron(&*source) else {
+        return;
+    };
+    let mut is_running = true;
+    while is_running {
+        is_running = cx.sleep(INTERVAL).await.is_some();
+        if let Err(error) = record(&cx, &name, cron, None).await {
+            tracing::debug!(
+                source = name,
+                error = masked(&error),
+                "the schedule was not recorded"
+            );
+        }
+    }
+}
+
+/// Records the form as seen now, and when it `begins` for each consumer.
+async fn record<Db: InboxDatabase>(
+    cx: &Context<Db>,
+    source: &str,
+    cron: &Cron,
+    begins: Option<&[(&str, SystemTime)]>,
+) -> sqlx::Result<()> {
+    let writing = cx.transact("recording the schedule", |session, _| {
+        Box::pin(async move {
+            let (mut all, form) = (session.marks().locked(source).await?, cron.form());
+            let seen_at = session.now().await?;
+            for &(consumer, since) in begins.unwrap_or_default() {
+                let marks = all.entry(consumer.to_owned()).or_default();
+                marks
+                    .schedules
+                    .insert(form.clone(), ScheduleMark { since, seen_at });
+            }
+            for (consumer, marks) in &mut all {
+                if let Some(mark) = marks.schedules.get_mut(&form) {
+                    mark.seen_at = seen_at;
+                    session.marks().put(source, consumer, marks).await?;
+                }
+            }
+            Ok(())
+        })
+    });
+    writing.await
+}
