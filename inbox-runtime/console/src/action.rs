@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use inbox_runtime::InboxDatabase;
 use inbox_runtime::admin::{
     Admin, AdminError, DeadLetterEntry, DeadLetterReason, Filter, Operator, Progress, Reassignment,
-    RerunRequest, ResendReport, Role,
+    RerunRequest, ResendReport, Retirement, Role,
 };
 
 use super::format::{self, plural};
@@ -64,6 +64,8 @@ pub(super) enum Action {
         fingerprint: String,
     },
     ReleaseClaims(String),
+    Retire(Retirement),
+    AcceptPosition(String),
     ResetRetention(String),
     ResetOutboxRetention,
     ResetDurability(String),
@@ -294,6 +296,18 @@ impl Action {
             Self::AcceptBroker(name) => {
                 format!("let relays send any message in the outbox to `{name}`")
             }
+            Self::Retire(retirement) => {
+                let text = format!(
+                    "retire {retirement}, and permanently delete {}",
+                    counted("kept message")
+                );
+                // It also has an effect if no message is kept yet.
+                return Ok(Some(Confirmation::new(text, count.max(1))));
+            }
+            Self::AcceptPosition(source) => format!(
+                "let `{source}` open at the broker's position, which loses the messages that the database lacks, or runs \
+                 those that earlier code may have processed"
+            ),
             Self::ReleaseClaims(name) => format!(
                 "let the purge delete the held claims of `{name}`, which applies waiting duplicates if it runs again"
             ),
@@ -346,6 +360,7 @@ impl Action {
             Self::Rerun { filter, .. } => admin.messages().count_processed(filter).await,
             Self::RedirectOutbox { from, .. } => admin.outbox().count_unsent(from).await,
             Self::Erase(filter) => admin.count_erasable(filter).await,
+            Self::Retire(retirement) => admin.count_kept(retirement).await,
             Self::Rows(_, ids) => Ok(ids.len() as u64),
             _ => Ok(1),
         }
@@ -422,6 +437,20 @@ impl Action {
                 admin.accept_ids(consumer, fingerprint).await?.into(),
                 "accepted",
             ),
+            Self::Retire(retirement) => {
+                let deleted = admin.retire(retirement).await?;
+                Outcome::new(
+                    deleted.max(1),
+                    format!(
+                        "retired, and deleted {deleted} kept message{}",
+                        plural(deleted)
+                    ),
+                )
+            }
+            Self::AcceptPosition(source) => admin
+                .accept_position(source)
+                .await
+                .map(|()| total(1, "accepted"))?,
             Self::ReleaseClaims(name) => {
                 total(admin.release_claims(name).await?.into(), "released")
             }

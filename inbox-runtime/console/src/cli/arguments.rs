@@ -125,6 +125,8 @@ pub(super) enum CliCommand {
     Partitions(Partitions),
     /// Clear a source's alert for missed messages, after the producer has resent them
     ClearMissed { source: String },
+    /// Let a source open although its position at the broker does not fit the claims
+    AcceptPosition { source: String },
     /// Serve the dashboard on localhost, at an address with a random token
     Dashboard {
         /// The port to listen on
@@ -183,6 +185,16 @@ pub(super) enum Consumers {
         consumer: String,
         /// The fingerprint of the new rules, from the service's startup error
         fingerprint: String,
+    },
+    /// Stop keeping messages for subscriptions that were removed on purpose, and delete those that were kept
+    Retire {
+        consumer: String,
+        /// Only the subscriptions to this source
+        #[arg(long)]
+        source: Option<String>,
+        /// Only the subscriptions for this type, or `*` for a handler without `on`
+        #[arg(long = "type", value_name = "TYPE")]
+        message_type: Option<String>,
     },
     /// Let the purge delete the claims that it holds for a retired consumer
     ReleaseClaims { consumer: String },

@@ -7,7 +7,9 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::time::Duration;
 
-use inbox_runtime::admin::{Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment};
+use inbox_runtime::admin::{
+    Admin, AdminError, DeadLetterState, Filter, Progress, Reassignment, Retirement,
+};
 use inbox_runtime::schema::{migrate_tables, migration_sql};
 use inbox_runtime::{BoxError, Envelope, InboxDatabase, shutdown_signal};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -384,6 +386,21 @@ impl<Db: InboxDatabase> Run<'_, Db> {
                 consumer,
                 fingerprint,
             },
+            CliCommand::AcceptPosition { source } => Action::AcceptPosition(source),
+            CliCommand::Consumers(Consumers::Retire {
+                consumer,
+                source,
+                message_type,
+            }) => {
+                let retirement = source
+                    .into_iter()
+                    .fold(Retirement::new(consumer), Retirement::source);
+                Action::Retire(
+                    message_type
+                        .into_iter()
+                        .fold(retirement, Retirement::message_type),
+                )
+            }
             CliCommand::Consumers(Consumers::ReleaseClaims { consumer }) => {
                 Action::ReleaseClaims(consumer)
             }

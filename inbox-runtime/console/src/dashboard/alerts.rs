@@ -63,7 +63,7 @@ impl Page {
             | K::TaskFailing
             | K::Unknown => Self::System,
             // A filter would hide the processes that lack the consumer.
-            K::PartlyDeployed => Self::AllProcesses,
+            K::PartlyDeployed | K::SubscriptionMissing => Self::AllProcesses,
             _ => return None,
         })
     }

@@ -224,6 +224,10 @@ async fn a_tick_that_was_skipped_during_downtime_raises_an_alert() {
         inbox.source("on-time", hourly("a", hours))
     };
     let first = settlement(4).source("late", hourly("b", 1)).start().await;
+    first.until_ready().await;
+    first.stop().await;
+    inbox_guarantees::subscribers::let_days_pass(&sandbox, 1).await;
+    let first = settlement(4).source("late", hourly("b", 1)).start().await;
     let claims = "SELECT count(*) FROM inbox_processed_messages";
     eventually("the ticks ran", || async {
         Postgres::number(pool, claims).await >= 5
@@ -245,21 +249,20 @@ async fn a_tick_that_was_skipped_during_downtime_raises_an_alert() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_canary_and_a_pause_name_the_consumers_that_they_affect() {
+async fn a_pause_names_the_consumers_that_it_affects() {
     let (sandbox, eu, us) = tokio::join!(Postgres::fresh(10), TestStream::new(), TestStream::new());
     let (pool, url) = (&sandbox.pool, &url_of(&sandbox));
     let _on_another_queue = billing(pool, us.source()).start().await;
-    let old = billing(pool, eu.source()).start().await;
     let new = billing(pool, eu.source())
         .register(audit::handler())
         .start()
         .await;
-    until_alerts(pool, 1, "run the consumer `audit`").await;
-    old.stop().await;
-    until_alerts(pool, 0, "only some processes").await;
-
-    let question = inbox(url, "consumers pause billing", 1).await;
-    assert!(question.contains("also stops `audit`"), "{question}");
+    let names_audit = || async {
+        inbox(url, "consumers pause billing", 1)
+            .await
+            .contains("also stops `audit`")
+    };
+    eventually("the question names `audit`", names_audit).await;
     let paused = asked(url, "consumers pause billing --yes", 0).await;
     assert_eq!(paused["result"], "1 paused, which also stops `audit`");
     until_alerts(pool, 1, "also stops `audit`").await;
@@ -388,33 +391,53 @@ async fn a_cleared_alert_for_trimmed_entries_does_not_return_with_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_canary_that_adds_a_type_raises_an_alert_unless_the_others_take_all_types() {
-    #[inbox_handler(consumer = "audit", on = "Placed")]
-    async fn placed(_: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-        Ok(())
-    }
-    #[inbox_handler(consumer = "audit", on = "Refunded")]
-    async fn refunded(_: OrderPlaced, _tx: &mut Tx<Postgres>) -> Result<(), HandlerError> {
-        Ok(())
-    }
+async fn two_consumers_that_compete_for_a_queue_raise_an_alert() {
     let (sandbox, stream) = tokio::join!(Postgres::fresh(10), TestStream::new());
-    let pool = &sandbox.pool;
-    let service = || builder(pool).source("orders", stream.source());
-    let old = service().register(placed::handler()).start().await;
-    let new = service()
-        .register(placed::handler())
-        .register(refunded::handler())
+    let other = builder(&sandbox.pool)
+        .source("orders", stream.source())
+        .register(audit::handler());
+    // Once the first has run, the second would be refused as its new name.
+    let built = [
+        billing(&sandbox.pool, stream.source()).build().await,
+        other.build().await,
+    ];
+    let [first, second] = built.map(|it| inbox_guarantees::Running::start(it.unwrap()));
+    until_alerts(
+        &sandbox.pool,
+        1,
+        "only some processes run the consumer `audit` for all types from",
+    )
+    .await;
+    until_listed(&sandbox, 2, AlertKind::PartlyDeployed).await;
+    second.stop().await;
+    until_listed(&sandbox, 0, AlertKind::PartlyDeployed).await;
+    first.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_retires_a_consumer_whose_messages_are_kept() {
+    let (sandbox, stream) = tokio::join!(Postgres::fresh(10), TestStream::new());
+    let (pool, url) = (&sandbox.pool, &url_of(&sandbox));
+    let old = billing(pool, stream.source())
+        .register(audit::handler())
         .start()
         .await;
-    until_alerts(pool, 1, r#"`audit` for "Refunded" from"#).await;
-    until_listed(&sandbox, 1, AlertKind::PartlyDeployed).await;
+    old.until_ready().await;
     old.stop().await;
-    until_listed(&sandbox, 0, AlertKind::PartlyDeployed).await;
+    let new = billing(pool, stream.source()).start().await;
+    stream.publish(&["m-1", "m-2"]).await;
+    sandbox.until_count(2, "inbox_messages").await;
+    until_alerts(pool, 1, "run `inbox consumers retire audit`").await;
 
-    let catch_all = service().register(audit::handler()).start().await;
-    until_alerts(pool, 1, "`audit` for all types from").await;
-    until_alerts(pool, 0, "Refunded").await;
-    tokio::join!(new.stop(), catch_all.stop());
+    let question = inbox(url, "consumers retire audit", 1).await;
+    assert!(question.contains("delete 2 kept messages"), "{question}");
+    inbox(url, "consumers retire audit --source order --yes", 2).await;
+    let retired = asked(url, "consumers retire audit --yes", 0).await;
+    assert_eq!(retired["result"], "retired, and deleted 2 kept messages");
+    until_listed(&sandbox, 0, AlertKind::SubscriptionMissing).await;
+    assert_eq!(sandbox.count("inbox_messages").await, 0);
+    inbox(url, "accept-position orders --yes", 0).await;
+    new.stop().await;
 }
 
 mod slow {
