@@ -169,7 +169,7 @@ async fn a_trace_continues_through_parking_replay_and_the_outbox() {
     }
 }
 
-#[inbox_handler(consumer = "shared", from = "orders", messages_per_transaction = 2)]
+#[inbox_handler(consumer = "spans", from = "orders", messages_per_transaction = 2)]
 async fn one_by_one(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     if order == 52 {
         return Err(HandlerError::reject("the account is closed"));
@@ -177,7 +177,7 @@ async fn one_by_one(order: u64, tx: &mut Tx<Sqlite>) -> Result<(), HandlerError>
     Ok(tx.publish("nowhere", &order).await.map(drop)?)
 }
 
-#[inbox_handler(consumer = "batched", from = "orders", batch(max = 2, linger = "10s"))]
+#[inbox_handler(consumer = "spans", from = "orders", batch(max = 2, linger = "10s"))]
 async fn all_at_once(_orders: Batch<u64>, _tx: &mut Tx<Sqlite>) -> Result<(), HandlerError> {
     Err(HandlerError::reject("the accounts are closed"))
 }

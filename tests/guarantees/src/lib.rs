@@ -44,6 +44,7 @@ pub mod servers;
 pub mod settle_frames;
 #[cfg(feature = "servers")]
 pub mod sqs;
+pub mod subscribers;
 #[cfg(feature = "servers")]
 pub mod tap;
 

@@ -24,7 +24,8 @@ pub const CONSUMER: &str = "billing";
 pub struct TestStream {
     /// The stream's name, which is also the prefix of its subjects.
     pub name: String,
-    url: String,
+    /// The server's URL, with its credentials.
+    pub url: String,
     publisher: JetStreamPublisher,
     client: Client,
 }

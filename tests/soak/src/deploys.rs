@@ -1,5 +1,7 @@
 //! Replaces the replicas of a service one by one while messages wait, and measures the order and the longest wait.
 //!
+//! Unless its handler fails, the deploys also add a second consumer, roll it back, add it again and rename it.
+//!
 //! Sessions and leases keep their default timeouts, so a stop that leaves one to expire shows as a long wait.
 
 use std::path::Path;
@@ -26,13 +28,14 @@ use tokio::time::sleep;
 use crate::broker::{Broker, Queue};
 use crate::consume::{Config, Role, quick_retries};
 use crate::database::Engine;
+use crate::mail::{self, Mail};
 use crate::options::Options;
 use crate::ordered::{self, Failing, KEYS, order};
 use crate::run::until;
 use crate::verdict::waiting;
 
 const REPLICAS: usize = 3;
-const DEPLOYS: usize = 2;
+const DEPLOYS: [Mail; 3] = [Mail::Added, Mail::Absent, Mail::Added];
 
 /// The messages that wait at each stop. That is more than the default prefetch, so some are still at the broker.
 const BACKLOG: i64 = 10 * KEYS;
@@ -101,9 +104,16 @@ impl Setup {
         if self == (Self::Kafka { partitions: 2 }) {
             modes.extend([Engine::MySql, Engine::Sqlite].map(|engine| (Mode::Failing, engine)));
         }
-        modes
-            .into_iter()
-            .map(move |(mode, engine)| (Service { setup: self, mode }, engine))
+        modes.into_iter().map(move |(mode, engine)| {
+            (
+                Service {
+                    setup: self,
+                    mode,
+                    mail: Mail::Absent,
+                },
+                engine,
+            )
+        })
     }
 
     fn describe(self) -> String {
@@ -142,8 +152,7 @@ impl Setup {
         })
     }
 
-    /// Returns the source of the replica in `slot`.
-    fn source(self, queue: &Queue, slot: usize) -> SourceConfig {
+    fn source(self, queue: &Queue) -> SourceConfig {
         let Queue { broker, url, name } = queue;
         let source = match broker {
             Broker::Kafka => SourceConfig::new(Kafka::new(url).topic(name).group(name)),
@@ -152,14 +161,9 @@ impl Setup {
             }
             Broker::RabbitMq => SourceConfig::new(RabbitMq::new(url).queue(name)),
             Broker::Nats => SourceConfig::new(Nats::new(url).consumer(name, nats::CONSUMER)),
-            Broker::Redis if self == Self::OneReader && slot > 0 => SourceConfig::without_broker(),
             Broker::Redis => {
-                // The replicas of a shared stream get new names, as new hosts would.
-                let reader = if self.is_ordered() {
-                    0
-                } else {
-                    std::process::id()
-                };
+                // The replicas get new names, as new hosts would.
+                let reader = std::process::id();
                 let stream = Redis::new(url).stream(name, redis::GROUP);
                 SourceConfig::new(stream.consumer_name(format!("billing-{reader}")))
             }
@@ -167,8 +171,6 @@ impl Setup {
         };
         match self {
             Self::QuorumQueue | Self::OneUnacked => source.prefetch(1),
-            // A source without a broker would otherwise have other default places than the stream.
-            Self::OneReader => source.id("header:message-id"),
             Self::Shared(_) => source.unordered(),
             _ => source,
         }
@@ -189,6 +191,7 @@ enum Mode {
 pub(crate) struct Service {
     setup: Setup,
     mode: Mode,
+    mail: Mail,
 }
 
 #[inbox_handler(consumer = "billing", order_by = "payload:/account")]
@@ -210,12 +213,19 @@ async fn charge_stored(
 impl Service {
     /// Runs one replica on PostgreSQL until `stop`, in its own process.
     pub(crate) async fn serve(self, config: &Config, pool: Pool<Postgres>, stop: impl Future) {
-        let builder = match self.mode {
+        match self.builder(pool.clone()) {
+            Some(builder) => self.run_replica(config, builder, stop).await,
+            None => self.serve_failing(config, pool, stop).await,
+        }
+    }
+
+    /// Returns `None` for the failing handler.
+    fn builder(self, pool: Pool<Postgres>) -> Option<InboxBuilder<Postgres>> {
+        Some(self.mail.register(match self.mode {
             Mode::Inline => Inbox::builder(pool).register(charge::handler()),
             Mode::Stored => Inbox::builder(pool).register(charge_stored::handler()),
-            Mode::Failing => return self.serve_failing(config, pool, stop).await,
-        };
-        self.run_replica(config, builder, stop).await;
+            Mode::Failing => return None,
+        }))
     }
 
     /// Runs one replica with the failing handler, on any database.
@@ -236,7 +246,7 @@ impl Service {
         builder: InboxBuilder<Db>,
         stop: impl Future,
     ) {
-        let builder = builder.source("orders", self.setup.source(&config.queues[0], config.slot));
+        let builder = builder.source("orders", self.setup.source(&config.queues[0]));
         let inbox = builder.build().await.expect("failed to build the inbox");
         let monitor = inbox.monitor();
         tokio::spawn(async move {
@@ -309,6 +319,8 @@ struct Run<Db: Failing> {
     publisher: Box<dyn Publisher>,
     /// The number of the last order.
     published: i64,
+    /// The number of the last order that the second consumer may miss, once it has been added.
+    covered_after: Option<i64>,
     /// The longest time from a stop until its whole backlog had taken effect.
     longest_wait: Duration,
 }
@@ -327,6 +339,7 @@ impl<Db: Failing> Run<Db> {
             sandbox,
             publisher,
             published: 0,
+            covered_after: None,
             longest_wait: Duration::ZERO,
         }
     }
@@ -334,6 +347,7 @@ impl<Db: Failing> Run<Db> {
     async fn start(&self, slot: usize) -> Consumer {
         let program = std::env::current_exe().expect("failed to find this executable");
         let config = Config {
+            role: Role::Replica(self.service),
             slot,
             seed: fastrand::u64(..),
             ..self.config.clone()
@@ -348,12 +362,17 @@ impl<Db: Failing> Run<Db> {
         for slot in 0..REPLICAS {
             replicas.push(self.start(slot).await);
         }
-        for turn in 0..DEPLOYS * REPLICAS {
+        let has_mail = self.service.mode != Mode::Failing;
+        if has_mail {
+            self.sandbox.run(mail::TABLE).await;
+        }
+        for turn in 0..DEPLOYS.len() * REPLICAS {
+            self.service.mail = DEPLOYS[turn / REPLICAS];
             let (old, slot) = (replicas.remove(0), turn % REPLICAS);
-            // Both orders are common, but the guide says to stop the only reader of a stream first.
-            let starts_first = turn.is_multiple_of(2) && self.service.setup != Setup::OneReader;
+            let starts_first = turn.is_multiple_of(2);
             if starts_first {
                 replicas.push(self.start(slot).await);
+                self.covered_after.get_or_insert(self.published);
                 // The stop comes at any point of the rebalance that this has caused.
                 sleep(Duration::from_millis(rng.u64(..1_500))).await;
             }
@@ -372,7 +391,57 @@ impl<Db: Failing> Run<Db> {
         }
         // The row of a parked message can outlast its commit.
         until(|| (), || async { waiting(&self.sandbox).await == 0 }).await;
+        if has_mail {
+            self.until_mailed().await;
+        }
         futures_util::future::join_all(replicas.into_iter().map(Consumer::stop)).await;
+        if has_mail {
+            self.rename().await;
+        }
+    }
+
+    /// Follows "Renaming a consumer". Messages arrive again as soon as the old name has stopped.
+    async fn rename(&mut self) {
+        Db::run(&self.pile_up().await, Db::UNLOCK).await;
+        self.service.mail = Mail::Renamed;
+        let pool = sqlx::PgPool::connect_lazy(&self.sandbox.url).expect("not a URL");
+        let source = self.service.setup.source(&self.config.queues[0]);
+        let renamed = self
+            .service
+            .builder(pool)
+            .expect("no second consumer")
+            .source("orders", source);
+        let refused = renamed
+            .build()
+            .await
+            .expect_err("the rename was not refused");
+        inbox_guarantees::accept_ids(&self.sandbox.admin().await, &refused).await;
+        let replica = self.start(0).await;
+        until(
+            || (),
+            || async { ordered::finished(&self.sandbox).await >= self.published },
+        )
+        .await;
+        self.until_mailed().await;
+        replica.stop().await;
+    }
+
+    async fn mail_faults(&self) -> mail::Faults {
+        match self
+            .covered_after
+            .filter(|_| self.service.mode != Mode::Failing)
+        {
+            Some(after) => mail::judge(&self.sandbox, after, self.published).await,
+            None => mail::Faults::default(),
+        }
+    }
+
+    async fn until_mailed(&self) {
+        until(
+            || (),
+            || async { self.mail_faults().await.lost == 0 && waiting(&self.sandbox).await == 0 },
+        )
+        .await;
     }
 
     /// Publishes a backlog, which nobody can store or charge until the returned pool's only connection unlocks.
@@ -415,9 +484,11 @@ impl<Db: Failing> Run<Db> {
     async fn judge(self) -> bool {
         let is_failing = self.service.mode == Mode::Failing;
         let mut verdict = ordered::judge(&self.sandbox, self.published, is_failing).await;
+        let mut faults = self.mail_faults().await;
         let out_of_order = if self.service.setup.is_ordered() {
-            verdict.overtaken.len().to_string()
+            (verdict.overtaken.len() as i64 + faults.out_of_order).to_string()
         } else {
+            faults.out_of_order = 0;
             verdict.overtaken.clear();
             "not promised".to_owned()
         };
@@ -426,15 +497,16 @@ impl<Db: Failing> Run<Db> {
         println!(
             "| {name} | {} | {out_of_order} | {} | {} | {:.1?} |",
             self.published,
-            verdict.lost.len(),
-            verdict.doubled.len(),
+            verdict.lost.len() as i64 + faults.lost,
+            verdict.doubled.len() as i64 + faults.doubled,
             self.longest_wait
         );
+        let is_good = verdict.is_good() && faults == mail::Faults::default();
         keep_log_if(
-            !verdict.is_good() || self.wait_for_goal() > GOAL,
+            !is_good || self.wait_for_goal() > GOAL,
             &self.config.log_file,
         );
-        verdict.is_good()
+        is_good
     }
 }
 

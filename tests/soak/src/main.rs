@@ -16,6 +16,7 @@ mod deploys;
 mod erasure;
 mod failover;
 mod fleet;
+mod mail;
 mod message;
 mod operator;
 mod options;

@@ -62,7 +62,7 @@ pub const DROP_INBOX_TABLES: &str = "
     DROP TABLE IF EXISTS inbox_attempts; DROP TABLE IF EXISTS inbox_messages; DROP TABLE IF EXISTS inbox_locks;
     DROP TABLE IF EXISTS inbox_audit; DROP TABLE IF EXISTS inbox_outbox; DROP TABLE IF EXISTS inbox_steps;
     DROP TABLE IF EXISTS inbox_reports; DROP TABLE IF EXISTS inbox_consumers; DROP TABLE IF EXISTS inbox_namespace;
-    DROP TABLE IF EXISTS inbox_relay;
+    DROP TABLE IF EXISTS inbox_relay; DROP TABLE IF EXISTS inbox_builds; DROP TABLE IF EXISTS inbox_positions;
     DROP TABLE IF EXISTS inbox_partitioned_claims; DROP TABLE IF EXISTS _inbox_migrations;";
 
 pub(super) const LEDGER: &str = "

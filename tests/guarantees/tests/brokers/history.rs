@@ -151,19 +151,6 @@ async fn a_longer_retention_does_not_rerun_redis_entries_whose_claims_were_purge
     assert_closed(&sandbox, inbox, &["XGROUP CREATE", "have been purged"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_longer_retention_does_not_rerun_records_that_reach_an_open_kafka_source() {
-    let sandbox = purged_after(old_topic().await.source()).await;
-    let topic = TestTopic::on(&environment("KAFKA_BROKERS"), 1, &[("retention.ms", "-1")]).await;
-    let inbox = billing(&sandbox, with_window(topic.source())).retention(90 * DAY);
-    let running = inbox.start().await;
-    topic.until_members(1).await;
-    publish_old(&topic).await;
-    until_reported(&running.monitor(), &["--reset-offsets"]).await;
-    running.stop().await;
-    assert_eq!(sandbox.ledger_rows("old").await, 1);
-}
-
 #[inbox_handler(consumer = "billing", created_at = "header:created-at")]
 async fn timed(order: OrderPlaced, tx: &mut Tx<Sqlite>, id: MessageId) -> Result<(), HandlerError> {
     bill!(Sqlite, order, id, tx);

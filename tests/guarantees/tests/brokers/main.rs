@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
 mod credentials;
+mod deploys;
 mod frozen_nodes;
 mod group_settle;
 mod handover;

@@ -178,16 +178,10 @@ async fn rabbitmq_needs_a_single_active_consumer() {
 }
 
 #[tokio::test]
-async fn redis_needs_a_consumer_name() {
+async fn redis_keeps_the_order_without_a_consumer_name() {
     let stream = redis::TestStream::new().await;
-    refuses(
-        Redis::new(&stream.url).stream(&stream.key, redis::GROUP),
-        "`consumer_name`",
-    )
-    .await;
-
     stream.publish(&IDS).await;
-    keeps_the_order(stream.source()).await;
+    keeps_the_order(Redis::new(&stream.url).stream(&stream.key, redis::GROUP)).await;
 }
 
 #[tokio::test]

@@ -417,6 +417,6 @@ on_each_database!(
         let _running = inbox.start().await;
         sandbox.deliver(foreign("m-1")).await;
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(sandbox.count("_inbox_migrations").await, 1);
+        assert_eq!(sandbox.count("_inbox_migrations").await, 2);
     }
 );

@@ -11,6 +11,7 @@ mod changing_messages;
 #[cfg(feature = "servers")]
 mod collisions;
 #[cfg(feature = "servers")]
+mod deploys;
 mod direct;
 mod duplicates;
 #[cfg(feature = "servers")]

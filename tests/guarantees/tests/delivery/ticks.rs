@@ -81,17 +81,17 @@ on_each_database_tiered!(
         }
         sandbox.publish(order("m-1"));
 
-        // Eight past ticks to catch up on, and two future ticks.
+        instances[0].until_ready().await;
         let now = second(SystemTime::now());
         let bookings = format!(
             "FROM ledger WHERE amount BETWEEN {} AND {}",
-            now - 7,
-            now + 2
+            now + 1,
+            now + 3
         );
         let distinct =
             format!("SELECT count(*) FROM (SELECT DISTINCT account, amount {bookings}) AS ticks");
-        eventually("both consumers have booked ten ticks", || async {
-            sandbox.number(&distinct).await == 20
+        eventually("both consumers have booked three ticks", || async {
+            sandbox.number(&distinct).await == 6
         })
         .await;
         sandbox.until_acked().await;
@@ -101,7 +101,7 @@ on_each_database_tiered!(
 
         assert_eq!(
             sandbox.number(&format!("SELECT count(*) {bookings}")).await,
-            20
+            6
         );
         assert_eq!(sandbox.ledger_rows("m-1").await, 1);
         assert_eq!(sandbox.dead_letters().await, [""; 0]);

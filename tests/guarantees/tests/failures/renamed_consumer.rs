@@ -1,5 +1,6 @@
 //! Follows the guide's recipe for a renamed consumer whose source has a second one, with its own SQL.
 
+use inbox_guarantees::accept_ids;
 use inbox_guarantees::alerts::until_raised;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase as _, bill, eventually, order,
@@ -104,8 +105,9 @@ async fn follow_the_recipe(rolls_back: bool) {
     }
     until_zero(of_others).await;
     sandbox.run(delete).await;
-    let separate = reading(&sandbox, "empty").register(old_name::handler());
-    let separate = separate.start().await;
+    let separate = || reading(&sandbox, "empty").register(old_name::handler());
+    accept_ids(&admin, &separate().build().await.unwrap_err()).await;
+    let separate = separate().start().await;
     until_zero(unfinished).await;
     sandbox.until_count(0, "inbox_messages").await;
     separate.stop().await;

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used)] // Any error should fail the test.
 
+mod deploys;
 mod ids;
 mod local;
 mod model;

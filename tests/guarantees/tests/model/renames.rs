@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use inbox_guarantees::accept_ids;
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database_tiered,
@@ -288,6 +289,8 @@ on_each_database_tiered!(
         service.until_failed(1).await;
         running.stop().await;
 
+        let refused = payments::register(service.reading("orders")).build().await;
+        accept_ids(&service.sandbox.admin().await, &refused.unwrap_err()).await;
         let renamed = payments::register(service.reading("orders")).start().await;
         service.send("new").await;
         service.until_failed(2).await;

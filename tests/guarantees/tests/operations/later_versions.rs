@@ -122,7 +122,7 @@ on_each_database_tiered!(
             .run("CREATE INDEX inbox_messages_retries ON inbox_messages (retries)")
             .await;
         sandbox
-            .run("INSERT INTO _inbox_migrations (version, min_version) VALUES (2, 1)")
+            .run("INSERT INTO _inbox_migrations (version, min_version) VALUES (3, 1)")
             .await;
         let count = ids.len() as i64;
         sandbox
@@ -210,7 +210,7 @@ on_each_database_tiered!(
             admin.unwrap_err().to_string(),
         ] {
             assert!(
-                error.contains("version 3 or later, but this release has version 1"),
+                error.contains("version 3 or later, but this release has version 2"),
                 "{error}"
             );
         }

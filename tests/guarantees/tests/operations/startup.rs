@@ -434,7 +434,7 @@ on_each_database_tiered!(
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(sandbox.count("_inbox_migrations").await, 1);
+            assert_eq!(sandbox.count("_inbox_migrations").await, 2);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
             sandbox.run(DROP_INBOX_TABLES).await;
@@ -459,7 +459,7 @@ on_each_database_tiered!(
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 100 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(sandbox.number(ledgers).await, 101);
+        assert_eq!(sandbox.number(ledgers).await, 102);
         assert_eq!(sandbox.count("theirs").await, 0);
     }
 
@@ -707,7 +707,7 @@ mod mysql_only {
             migrate(&sandbox.pool).await.unwrap();
         }
         let done = "SELECT count(*) FROM _inbox_migrations";
-        assert_eq!(sandbox.number(done).await, 1);
+        assert_eq!(sandbox.number(done).await, 2);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(sandbox.number(stored).await, 0);
     }

@@ -61,7 +61,7 @@ on_each_database_tiered!(
         assert_eq!(count(tables.name(TableKind::Attempts)).await, 2);
         assert_eq!(count(tables.name(TableKind::Messages)).await, 0);
         assert_eq!(count(tables.name(TableKind::Audit)).await, 0);
-        assert_eq!(count(tables.name(TableKind::Migrations)).await, 1);
+        assert_eq!(count(tables.name(TableKind::Migrations)).await, 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -162,6 +162,7 @@ on_each_database_tiered!(
                 .inbox()
                 .serve(charge::handler())
                 .tables(tables)
+                .separate_tables()
                 .build()
         };
         // Two inboxes with separate tables are independent.

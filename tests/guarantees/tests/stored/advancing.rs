@@ -126,7 +126,7 @@ on_each_database_tiered!(
         end_and_crash(&fleet, "a-1").await;
         end_and_crash(&fleet, "b-1").await;
         fleet.lease_to_a_stranger("a-2", 3600).await;
-        let reaper = fleet.inbox(AUDIT).start().await;
+        let reaper = fleet.worker(AUDIT).start().await;
         fleet.until_rows(2, IS_ADVANCED).await;
         reaper.stop().await;
         assert_eq!(fleet.rows("status = 'pending'").await, 1);

@@ -84,6 +84,11 @@ impl<Db: TestDatabase> Fleet<Db> {
             .source("orders", SourceConfig::without_broker())
     }
 
+    /// Makes the next inbox unrelated to the earlier ones, although it reads the same queue.
+    pub(crate) async fn forget_builds(&self) {
+        self.sandbox.run("DELETE FROM inbox_builds").await;
+    }
+
     /// Returns an inbox without a source.
     pub(crate) fn builder(&self, spec: HandlerSpec) -> InboxBuilder<Db> {
         self.builder_on(self.sandbox.lazy_pool(8), spec)

@@ -54,6 +54,7 @@ on_each_database_tiered!(
     async fn a_message_is_stored_although_another_consumer_has_processed_it() {
         let fleet = Fleet::<Db>::new().await;
         for spec in [AUDIT, STORED] {
+            fleet.forget_builds().await;
             fleet
                 .inbox(spec)
                 .build()

@@ -17,7 +17,7 @@ on_each_database_tiered!(
         fleet.lease_to_a_stranger("a-1", 1).await;
         // This lease is older than the reaper's own lease duration, but has not expired.
         fleet.lease_to_a_stranger("b-1", 3600).await;
-        let reaper = fleet.inbox(AUDIT).lease(SECOND).start().await;
+        let reaper = fleet.worker(AUDIT).lease(SECOND).start().await;
         fleet.until_rows(1, RELEASED).await;
         reaper.stop().await;
         assert_eq!(

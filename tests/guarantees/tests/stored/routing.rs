@@ -182,6 +182,7 @@ on_each_database_tiered!(
         let fleet = Fleet::<Db>::new().await;
         fleet.store(ORDERED, &["a-1", "a-2"]).await;
         fleet.make_overdue().await;
+        fleet.forget_builds().await;
         let moved = fleet.receiving(
             fleet.with_handlers(&[ORDERED.from(&["invoices"]), AUDIT.from(&["orders"])]),
         );
@@ -266,9 +267,11 @@ on_each_database_tiered!(
 
         // The replay also asks the role that declined first.
         fleet.replay_all().await;
+        fleet.forget_builds().await;
         fleet
             .run_until_left(fleet.transforming(&[STORED], Transform::Up), 1)
             .await;
+        fleet.forget_builds().await;
         fleet
             .run_until_left(fleet.transforming(&[AUDIT], Transform::Up), 0)
             .await;
@@ -307,6 +310,7 @@ on_each_database_tiered!(
         let fleet = Fleet::<Db>::new().await;
         fleet.store(STORED, &["b-1", "c-1"]).await;
         fleet.lease_to_a_stranger("c-1", 3600).await;
+        fleet.forget_builds().await;
         let us = SourceConfig::without_broker().id_scope("us");
         fleet
             .dead_letter(fleet.inbox(INLINE.on(&["Old"])).source("us", us))
@@ -358,6 +362,7 @@ on_each_database_tiered!(
     async fn services_with_the_same_source_name_each_get_their_own_replays() {
         let fleet = Fleet::<Db>::new().await;
         fleet.dead_letter(fleet.inbox(INLINE.on(&["Old"]))).await;
+        fleet.forget_builds().await;
         fleet.dead_letter(fleet.inbox(AUDIT.on(&["Old"]))).await;
         assert_eq!(fleet.sandbox.dead_letters().await, ["unknown_type"; 2]);
         fleet.replay_all().await;
@@ -365,6 +370,7 @@ on_each_database_tiered!(
 
         fleet.run_until_left(fleet.inbox(AUDIT), 1).await;
         assert_eq!(fleet.booked("audit").await, ["a-1"]);
+        fleet.forget_builds().await;
         fleet.run_until_left(fleet.inbox(INLINE), 0).await;
         fleet.expect(&["a-1"]).await;
     }

@@ -88,7 +88,7 @@ async fn kept_while_waiting<H: Handler>(
     let is_claimed = Arc::new(AtomicBool::new(false));
     let may_go_on = Arc::new(AtomicBool::new(false));
     let keeping = Inbox::builder(sandbox.another_pool(3).await)
-        .source("orders", sandbox.broker.queue("of the older version"))
+        .source("older", sandbox.broker.queue("of the older version"))
         .register(keeper)
         .concurrency(1)
         .on_fail_point({

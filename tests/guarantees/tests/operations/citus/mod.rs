@@ -381,7 +381,7 @@ async fn claims_survive_their_distribution_until_they_expire() {
     cluster.sandbox.run("DELETE FROM inbox_messages").await;
 
     // First as another migration tool would do it, and then again at startup.
-    for script in &migration_sql::<Postgres>(&colocated()).unwrap()[1..] {
+    for script in &migration_sql::<Postgres>(&colocated()).unwrap()[2..] {
         cluster.sandbox.run(script).await;
     }
     for table in ["inbox_processed_messages", "inbox_partitioned_claims"] {
@@ -661,8 +661,12 @@ async fn messages_wait_at_no_cost_while_the_worker_nodes_are_read_only() {
                 node.run(&end).await;
             }
         };
-        let inbox = cluster.inbox().register(inline::handler());
-        let inbox = inbox.build().await.unwrap();
+        // A first start would wait to record its build, and not try the message.
+        let inbox = || cluster.inbox().register(inline::handler());
+        let first = inbox().start().await;
+        first.until_ready().await;
+        first.stop().await;
+        let inbox = inbox().build().await.unwrap();
         set_read_only("on").await;
         let running = Running::start(inbox);
         cluster.sandbox.publish(cluster.message("1", "m-1"));

@@ -122,6 +122,60 @@ on_each_database!(
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_stop_holds_the_claims_without_reports() {
+        let sandbox = Db::fresh(8).await;
+        let inbox = || {
+            inbox(&sandbox)
+                .report_interval(None)
+                .register(charge::handler())
+        };
+        let running = inbox().start().await;
+        sandbox.deliver(order("m-1")).await;
+        running.stop().await;
+        assert_eq!(held_since(&sandbox, "billing").await, None);
+        age_claim(&sandbox, "m-1", 400).await;
+        age_holds(&sandbox, 400).await;
+
+        sandbox.publish(order("m-1"));
+        purge(&sandbox).await;
+        let running = inbox().start().await;
+        sandbox.until_acked().await;
+        running.stop().await;
+        purge(&sandbox).await;
+        sandbox.assert_stored_once("m-1").await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn holds_that_cannot_be_read_stop_the_purge() {
+        let sandbox = Db::fresh(8).await;
+        let running = inbox(&sandbox).register(charge::handler()).start().await;
+        sandbox.deliver(order("m-1")).await;
+        until_seen(&sandbox, "billing").await;
+        running.stop().await;
+        age_claim(&sandbox, "m-1", 400).await;
+        sandbox
+            .run("UPDATE inbox_reports SET report = '[' WHERE kind = 'holds'")
+            .await;
+
+        let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
+        let error = format!("{:?}", admin.purge(&all, drop).await.unwrap_err());
+        assert_eq!(claimed(&sandbox, "billing").await, ["m-1"]);
+        sandbox
+            .run(
+                error
+                    .split_once("run: ")
+                    .expect(&error)
+                    .1
+                    .split(';')
+                    .next()
+                    .unwrap(),
+            )
+            .await;
+        purge(&sandbox).await;
+        assert_eq!(sandbox.claims_total().await, 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_duplicate_that_waits_through_a_long_pause_is_not_applied() {
         let sandbox = Db::fresh(8).await;
         let admin = sandbox.admin().await;

@@ -90,18 +90,31 @@ on_each_database!(
             .build()
             .await
             .unwrap();
-        let running = with!(sandbox.inbox(), charge, consumer = "billing")
-            .start()
-            .await;
+        let running = with!(
+            sandbox.inbox(),
+            charge,
+            consumer = "billing",
+            on = "OrderPlaced"
+        )
+        .start()
+        .await;
         sandbox.deliver(order("m-1")).await;
         running.stop().await;
 
         let elsewhere = sandbox
             .builder()
             .source("refunds", sandbox.broker.queue("refunds"));
-        let both = with!(sandbox.inbox(), charge, consumer = "billing");
+        let other_queue = sandbox
+            .builder()
+            .source("orders", sandbox.broker.queue("others"));
+        let both = with!(
+            sandbox.inbox(),
+            charge,
+            consumer = "billing",
+            on = "OrderPlaced"
+        );
         for inbox in [
-            with!(sandbox.inbox(), audit, consumer = "neighbor"),
+            with!(other_queue, audit, consumer = "neighbor"),
             with!(elsewhere, charge, consumer = "other-source"),
             with!(
                 sandbox.inbox(),

@@ -1,6 +1,7 @@
 //! The purge keeps each schedule's last tick, so a missed one raises an alert however rare the ticks are.
 
 use inbox_guarantees::alerts::{AlertsExt as _, until_listed};
+use inbox_guarantees::subscribers::let_days_pass;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, on_each_database,
 };
@@ -62,7 +63,10 @@ on_each_database!(
                 .register(settle::handler())
                 .retention(Retention::from(400 * DAY).purge(None))
         };
-        inbox(0).build().await.unwrap();
+        let first = inbox(0).start().await;
+        first.until_ready().await;
+        first.stop().await;
+        let_days_pass(&sandbox, 1000).await;
         for (id, days) in [
             ("us/settle@2019-01-01T00:00Z", 900),
             ("us/settle@2020-01-01T00:00Z", 800),

@@ -7,7 +7,10 @@
 //! The same rules hold for the other folders, which have further kinds of rows in format 1. Each belongs to the module
 //! with its name. Apart from `parked-in-order`, commit 37b482a0 wrote them with its clocks set to January 2025, so they
 //! are long past on any machine. A test that needs a recent row moves its time before the migration.
+//!
+//! `format-2` has the rows that migration 2 has added, and belongs to `builds.rs`.
 
+mod builds;
 mod dead_letters;
 mod holds;
 mod parked_in_order;
@@ -59,20 +62,36 @@ const LEDGER: [&str; 22] = [
 ];
 
 fn tables<Db: TestDatabase>() -> Vec<String> {
-    let exists = |kind: &&_| **kind != TableKind::Partitioned || Db::NAME == "PostgreSQL";
+    let exists = |kind: &&_| match kind {
+        TableKind::Partitioned => Db::NAME == "PostgreSQL",
+        _ => !matches!(kind, TableKind::Builds | TableKind::Positions),
+    };
     let kinds = TableKind::ALL.iter().filter(exists);
     Vec::from_iter(kinds.map(|kind| Tables::default().name(*kind).to_owned()))
 }
 
 /// Replaces the inbox's tables with those of format 1 and the rows in `folder`. Returns when the rows were recorded.
 async fn load_frozen_rows<Db: TestDatabase>(sandbox: &Sandbox<Db>, folder: &str) -> u64 {
+    load_rows(sandbox, &["0001_inbox"], folder).await
+}
+
+/// Like [`load_frozen_rows`], for the format that these migrations create.
+async fn load_rows<Db: TestDatabase>(
+    sandbox: &Sandbox<Db>,
+    migrations: &[&str],
+    folder: &str,
+) -> u64 {
     let (root, database) = (env!("CARGO_MANIFEST_DIR"), Db::URL_SCHEMES[0]);
-    let migration = format!("{root}/../../inbox-runtime/migrations/{database}/0001_inbox.sql");
-    let rows = format!("{root}/tests/operations/frozen/{folder}/{database}.sql");
-    let [migration, rows] = [migration, rows].map(|path| fs::read_to_string(path).unwrap());
-    for statements in [DROP_INBOX_TABLES, &migration, &rows] {
-        sandbox.run(statements).await;
+    sandbox.run(DROP_INBOX_TABLES).await;
+    for name in migrations {
+        let path = format!("{root}/../../inbox-runtime/migrations/{database}/{name}.sql");
+        sandbox.run(&fs::read_to_string(path).unwrap()).await;
     }
+    let rows = fs::read_to_string(format!(
+        "{root}/tests/operations/frozen/{folder}/{database}.sql"
+    ))
+    .unwrap();
+    sandbox.run(&rows).await;
     let time = rows
         .lines()
         .find_map(|it| it.strip_prefix("-- Recorded at: "));
