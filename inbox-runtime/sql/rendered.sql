@@ -32,6 +32,7 @@ SELECT lanes.*,
             )
         ORDER BY claimed_at LIMIT 1
     ) AS has_stale,
+    (SELECT max(revision) FROM "public"."inbox_builds") AS builds,
     (SELECT 1 FROM "public"."inbox_messages" WHERE FALSE FOR UPDATE) AS unused
 FROM (
     SELECT kinds.polled_at,
