@@ -78,7 +78,8 @@ impl Retirement {
                 .filter(|it| !self.selects(&build.source, it));
             takers.any(|it| {
                 it.consumer == self.consumer
-                    && (build.source == rows.source || it.scope.as_deref() == scope)
+                    && (build.source == rows.source
+                        || (rows.has_id && it.scope.as_deref() == scope))
             })
         };
         self.source.as_ref().is_none_or(|it| *it == rows.source)
@@ -164,10 +165,15 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
                     let mut records = session.builds().locked().await?;
                     // Processes keep messages under this lock, so none is kept after this transaction.
                     session.messages().lock_order(consumer).await?;
+                    let now = session.now().await?;
                     for (name, before) in records.by_name.clone() {
                         let after = retirement.apply(&before);
                         if after != before {
                             session.builds().put(&mut records, &name, after).await?;
+                            session
+                                .marks()
+                                .end_schedules(&before.source, consumer, now)
+                                .await?;
                         }
                     }
                     Ok(())

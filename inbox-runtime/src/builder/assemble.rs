@@ -256,6 +256,7 @@ fn route<Db: InboxDatabase>(
         recipients: recipients.iter().map(|spec| spec.consumer).collect(),
         subscribers,
         builds: None,
+        begins: Arc::default(),
         // The relay stores a local message without knowing the handlers, so nothing can drop it by its type.
         ignored: Arc::new(if source.is_local {
             BTreeSet::new()

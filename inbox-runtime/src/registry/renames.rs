@@ -49,6 +49,8 @@ pub(super) struct Handover<'a> {
     pub(super) source: &'a str,
     /// `None` for all types.
     pub(super) message_type: Option<String>,
+    /// Whether only the queue shows it, so that it may be another handler.
+    is_by_queue: bool,
 }
 
 /// A rename that no operator has accepted. `Display` ends with the command that accepts it.
@@ -81,9 +83,13 @@ pub(super) fn by_queue<'a>(
         // A queue with the same name elsewhere may be another service's.
         let is_same_service =
             own.source == other.source && !own.consumers.is_disjoint(&other.consumers);
-        let shares_a_queue = own.queues.iter().any(|own| {
-            let mut namesakes = other.queues.iter().filter(|it| it.name == own.name);
-            namesakes.any(|it| is_same_service || share_a_broker(own, it) == Some(true))
+        let shares_a_queue = own.queues.iter().any(|queue| {
+            let mut namesakes = other.queues.iter().filter(|it| it.name == queue.name);
+            namesakes.any(|it| {
+                // A schedule or a webhook has no address.
+                is_same_service
+                    || share_a_broker(queue, it).unwrap_or_else(|| own.is_of_same_service(other))
+            })
         });
         for taker in own
             .subscriptions
@@ -102,6 +108,7 @@ pub(super) fn by_queue<'a>(
                         .unwrap_or("(without the attribute)"),
                     source: &own.source,
                     message_type,
+                    is_by_queue: true,
                 }
             }));
         }
@@ -148,6 +155,7 @@ impl ConsumerRow {
                     function: &own.function,
                     source: &own.source,
                     message_type,
+                    is_by_queue: false,
                 }));
             }
         }
@@ -185,6 +193,12 @@ impl fmt::Display for Rename<'_> {
                 f,
                 "\n  no message has had an id yet, so the new name can start once the process `{process}` has stopped"
             )?,
+        }
+        if handler.is_by_queue {
+            write!(
+                f,
+                "\n  if `{new}` is unrelated and `{old}` is gone for good, run `inbox consumers retire {old}`"
+            )?;
         }
         write!(
             f,

@@ -15,7 +15,7 @@ pub(crate) struct Absent {
     pub(crate) subscription: RecordedSubscription,
     /// The message as that build reads it.
     pub(crate) received: Received,
-    /// `None` if only that build can identify the message, or if it would dead-letter it.
+    /// `None` if only that build can identify the message, if it would dead-letter it, or if its consumer has moved.
     pub(crate) identity: Option<Identity>,
 }
 
@@ -47,6 +47,7 @@ impl Builds {
                 received: read.clone(),
                 identity: view
                     .as_ref()
+                    .filter(|_| !self.has_moved(&build.1, subscription))
                     .and_then(|it| identify(subscription, it.envelope())),
             });
             Some(absent.collect())

@@ -60,10 +60,9 @@ impl Builds {
     pub(crate) fn apply(&self, records: &BuildRecords, read_at: Instant) {
         let larger = |queue| {
             let readers = self.readers_of(queue, records);
-            let readers = readers.map(|(name, it)| (name.clone(), self.without_moved(it)));
             let larger =
                 readers.filter(|(_, it)| !it.subscriptions.iter().all(|it| self.own.covers(it)));
-            Vec::from_iter(larger.map(Arc::new))
+            Vec::from_iter(larger.map(|(name, it)| Arc::new((name.clone(), it.clone()))))
         };
         let mut larger = Vec::from_iter(self.own.queues.iter().map(larger));
         if larger.iter().all(Vec::is_empty) {
@@ -75,21 +74,26 @@ impl Builds {
         }
     }
 
-    /// Leaves out the subscriptions that this build has moved to a new source, which gets the same messages. A kept row
-    /// would take the place of that source's copy.
-    fn without_moved(&self, other: &BuildRecord) -> BuildRecord {
-        let new = || {
-            self.siblings
-                .iter()
-                .filter(|it| !other.sources.contains(&it.source))
-        };
-        let mut other = other.clone();
-        other.subscriptions.retain(|old| {
-            let mut takers = new().flat_map(|it| it.takers(old.message_type.as_deref()));
-            self.own.covers(old)
-                || !takers.any(|it| it.consumer == old.consumer && it.scope == old.scope)
-        });
-        other
+    /// Returns `true` if this build has moved a subscription of `other` to a new source, which may get the same messages.
+    /// A kept row must then have no id, or it would take the place of that source's copy.
+    pub(super) fn has_moved(&self, other: &BuildRecord, old: &RecordedSubscription) -> bool {
+        let new = self
+            .siblings
+            .iter()
+            .filter(|it| !other.sources.contains(&it.source));
+        let mut takers = new.flat_map(|it| it.takers(old.message_type.as_deref()));
+        takers.any(|it| it.consumer == old.consumer && it.scope == old.scope)
+    }
+
+    /// Returns `true` if this process may keep messages for a subscription that has an ordering key.
+    pub(crate) fn keeps_order(&self) -> bool {
+        let known = self.known.read();
+        let mut subscriptions = known
+            .larger
+            .iter()
+            .flatten()
+            .flat_map(|it| &it.1.subscriptions);
+        subscriptions.any(|it| it.key.is_some() && !self.own.covers(it))
     }
 
     /// Returns the recorded builds that read one of this source's queues, latest first.

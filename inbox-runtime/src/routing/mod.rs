@@ -8,5 +8,5 @@ mod target;
 
 pub(crate) use absent::{Absent, Identity, identify};
 pub(crate) use builds::Builds;
-pub(crate) use route::{Route, Subscriber};
+pub(crate) use route::{Begins, Route, Subscriber};
 pub(crate) use target::{Target, Targets};

@@ -1,7 +1,7 @@
 //! A source, with the handlers that listen to it.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
 use std::time::{Instant, SystemTime};
 
@@ -34,6 +34,9 @@ pub(crate) struct Subscriber<Db: InboxDatabase> {
     pub(crate) missing_key_warning: Once,
 }
 
+/// For a schedule, the time up to which each consumer has no ticks.
+pub(crate) type Begins = Arc<BTreeMap<String, SystemTime>>;
+
 pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) source: String,
     pub(crate) is_local: bool,
@@ -50,6 +53,7 @@ pub(crate) struct Route<Db: InboxDatabase> {
     pub(crate) recipients: Recipients,
     /// `None` if the source names no queue.
     pub(crate) builds: Option<Arc<Builds>>,
+    pub(crate) begins: Begins,
     /// The types that are acknowledged without a handler.
     pub(crate) ignored: Arc<BTreeSet<String>>,
     /// Whether a new delivery of any other type is acknowledged without a handler too.
@@ -88,6 +92,7 @@ impl<Db: InboxDatabase> Route<Db> {
             subscribers: self.subscribers.clone(),
             recipients: self.recipients.clone(),
             builds: self.builds.clone(),
+            begins: Arc::clone(&self.begins),
             ignored: Arc::clone(&self.ignored),
             ignores_unknown_types: self.ignores_unknown_types,
             is_unordered: self.is_unordered,

@@ -29,7 +29,7 @@ pub(crate) enum Target<Db: InboxDatabase> {
     Absent(Box<Absent>),
 }
 
-/// The targets of one message. It has none only if its type is ignored.
+/// The targets of one message. It has none only if its type is ignored, or if it is a tick from before its consumers.
 pub(crate) type Targets<Db> = SmallVec<Target<Db>, 1>;
 
 impl<Db: InboxDatabase> Target<Db> {
@@ -98,6 +98,9 @@ impl<Db: InboxDatabase> Route<Db> {
         self.add_absent(received, row, &mut targets);
         if targets.is_empty() {
             targets.extend(self.without_handler(envelope, row.is_none()));
+        } else if row.is_none() && !self.begins.is_empty() {
+            let begin = |target: &Target<Db>| self.begins.get(target.consumer()?).copied();
+            targets.retain(|it| begin(it).is_none_or(|begin| envelope.published_at > Some(begin)));
         }
         targets
     }

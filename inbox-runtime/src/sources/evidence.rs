@@ -1,7 +1,7 @@
 //! Looks up some of a log's messages in the tables. A message that could lack a record for any other reason than a wrong
 //! position proves nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use inbox_core::Envelope;
@@ -21,16 +21,20 @@ const NOTICED_AFTER: Duration = Duration::from_mins(1);
 /// How long a message may have been finished before the position passed it.
 const MAX_ACK_DELAY: Duration = Duration::from_mins(10);
 
+const MAX_LOOKUPS: usize = 256;
+
 /// The recorded facts about one source.
 pub(super) struct Evidence<'a, Db: InboxDatabase> {
     pub(super) cx: &'a Context<Db>,
     pub(super) route: &'a Route<Db>,
     /// The record of each of this process's consumers for the source.
     pub(super) marks: BTreeMap<String, Marks>,
+    #[cfg(feature = "cron")]
+    pub(super) other_marks: BTreeMap<String, Marks>,
     /// The database's time.
     pub(super) now: SystemTime,
     pub(super) consumers: Vec<ConsumerRow>,
-    builds: BuildRecords,
+    pub(super) builds: BuildRecords,
 }
 
 pub(super) fn unreadable(error: sqlx::Error) -> SourceError {
@@ -44,18 +48,19 @@ impl<'a, Db: InboxDatabase> Evidence<'a, Db> {
             cx.session_config.statements(),
             |conn, statements| {
                 Box::pin(async move {
-                    let recorded = MarkRows::<Db>::new(conn, *statements)
+                    let mut other_marks = MarkRows::<Db>::new(conn, *statements)
                         .of(&route.source)
                         .await?;
-                    let own = route.handlers().map(|it| it.spec.consumer);
+                    let own = BTreeSet::from_iter(route.handlers().map(|it| it.spec.consumer));
+                    let marks = own
+                        .into_iter()
+                        .map(|it| (it.to_owned(), other_marks.remove(it).unwrap_or_default()));
                     Ok(Self {
                         cx,
                         route,
-                        marks: own
-                            .map(|it| {
-                                (it.to_owned(), recorded.get(it).cloned().unwrap_or_default())
-                            })
-                            .collect(),
+                        marks: marks.collect(),
+                        #[cfg(feature = "cron")]
+                        other_marks,
                         now: Db::now(conn).await?,
                         consumers: ConsumerRows::<Db>::new(conn, *statements).all().await?,
                         builds: BuildRows::<Db>::new(conn, *statements).all().await?,
@@ -86,20 +91,26 @@ impl<'a, Db: InboxDatabase> Evidence<'a, Db> {
             || with_timeout(STATEMENT_LIMIT, "looking for claims", reading).await?)
     }
 
-    /// Returns `true` if the tables lack one of these messages, which were acknowledged after the time `since`.
+    /// Returns `true` if the tables lack one of these messages, which were acknowledged after the time `since`. Returns
+    /// `None` if none of them needs a record.
     pub(super) async fn lacks_any(
         &self,
         messages: &[Envelope],
         since: SystemTime,
-    ) -> sqlx::Result<bool> {
-        for message in messages {
-            if let Some(keys) = self.possible_keys(message, since).await
-                && !self.knows_any(&keys, Some(since)).await?
-            {
-                return Ok(true);
+    ) -> sqlx::Result<Option<bool>> {
+        let mut found = 0;
+        for message in messages.iter().rev() {
+            if let Some(keys) = self.possible_keys(message, since).await {
+                if !self.knows_any(&keys, Some(since)).await? {
+                    return Ok(Some(true));
+                }
+                found += 1;
+            }
+            if found == MAX_LOOKUPS {
+                break;
             }
         }
-        Ok(false)
+        Ok((found > 0).then_some(false))
     }
 
     /// Returns `true` if there are messages, unless those that the consumer takes show that it has had them all.

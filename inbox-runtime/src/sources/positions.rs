@@ -33,7 +33,9 @@ const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A restore or a reset affects all partitions, so a few messages from some of them show it.
 const SAMPLED_PARTITIONS: usize = 32;
-const SAMPLED_MESSAGES: usize = 8;
+
+/// A sample grows while it has only messages that leave no record, such as those of ignored types.
+const SAMPLED_MESSAGES: [usize; 3] = [8, 128, 4096];
 
 /// The number of partitions whose command an alert shows.
 const SHOWN_PARTITIONS: usize = 3;
@@ -144,11 +146,19 @@ impl Positions {
                 (is_behind, since) = (is_behind || mark.is_behind, since.min(mark.at));
             }
         }
-        if !is_behind && !behind.is_empty() {
-            is_behind = evidence
-                .lacks_any(&sample(log, &mut behind).await?, since)
+        for limit in SAMPLED_MESSAGES {
+            if is_behind || behind.is_empty() {
+                break;
+            }
+            let messages = sample(log, &mut behind, limit).await?;
+            let lacks_any = evidence
+                .lacks_any(&messages, since)
                 .await
                 .map_err(unreadable)?;
+            is_behind = lacks_any == Some(true);
+            if lacks_any.is_some() || messages.len() < limit {
+                break;
+            }
         }
         let accept = format!("`inbox accept-position {}`", shell_word(&route.source));
         if is_behind {
@@ -181,7 +191,10 @@ impl Positions {
             let mut early = Vec::from_iter(early.filter(|(_, range)| !range.is_empty()));
             if !early.is_empty()
                 && evidence
-                    .would_run(consumer, &sample(log, &mut early).await?)
+                    .would_run(
+                        consumer,
+                        &sample(log, &mut early, SAMPLED_MESSAGES[0]).await?,
+                    )
                     .await
                     .map_err(unreadable)?
             {
@@ -289,10 +302,11 @@ fn advance(marks: &mut Marks, positions: &[LogPosition], is_new: bool, now: Syst
 async fn sample(
     log: &dyn Log,
     doubts: &mut [Doubt],
+    limit: usize,
 ) -> Result<Vec<inbox_core::Envelope>, SourceError> {
     doubts.sort_by_key(|(_, range)| Reverse(range.end - range.start));
     let widest = &doubts[..doubts.len().min(SAMPLED_PARTITIONS)];
-    Ok(log.sample(widest, SAMPLED_MESSAGES).await?.concat())
+    Ok(log.sample(widest, limit).await?.concat())
 }
 
 fn moves(log: &dyn Log, doubts: &[Doubt], offset: fn(&Range<u128>) -> u128) -> String {

@@ -115,6 +115,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             self.tracker.health.record_up();
             resumed.await;
         }
+        // The messages that this process keeps for another build must arrive in order too.
+        self.checks.limits.needs_order |= self
+            .route
+            .builds
+            .as_ref()
+            .is_some_and(|it| it.keeps_order());
         let opening = async {
             let info = self.source.inspect(&self.checks.limits).await?;
             self.checks.warn(&info);
@@ -134,11 +140,11 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 .boxed()
                 .await?;
             #[cfg(feature = "cron")]
-            if let Some(resumed) = schedule::resume(cx, &self.route, &*self.source)
+            if let Some((resumed, begins)) = schedule::resume(cx, &self.route, &*self.source)
                 .boxed()
                 .await?
             {
-                self.source = resumed;
+                (self.source, self.route.begins) = (resumed, begins);
             }
             // Reading would move past the gap.
             let gap = ask(self.source.gap()).await;
@@ -189,6 +195,17 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         let intake = Intake::new(dispatcher, Arc::clone(&route));
         let mut paused = pin!(dispatcher.wait_for_pause_state(&route, true));
         let mut closed = pin!(route.closed.cancelled());
+        let may_gain_order =
+            !self.checks.limits.needs_order && !route.capabilities.redelivers_in_order;
+        let builds = route
+            .builds
+            .as_ref()
+            .filter(|_| may_gain_order && self.source.log().is_some());
+        let mut needs_order = pin!(async {
+            while !builds.is_some_and(|it| it.keeps_order()) {
+                tokio::time::sleep(cx.settings.poll_interval).await;
+            }
+        });
         loop {
             // Poll the source even while every slot is taken, to notice a lost connection.
             let next = tokio::select! {
@@ -196,6 +213,7 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 () = dispatcher.cx.stop.cancelled() => break,
                 () = &mut paused => break route.closed.cancel(),
                 () = &mut closed => break,
+                () = &mut needs_order, if builds.is_some() => break,
                 next = assignment.deliveries.next() => next,
             };
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
@@ -218,7 +236,8 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         let resumed = async {
             dispatcher.wait_for_pause_state(&route, false).await;
             // New deliveries would overtake those that have yet to be nacked.
-            if route.ordered_handlers().any(|spec| !spec.is_stored()) {
+            let keeps_order = builds.is_some_and(|it| it.keeps_order());
+            if keeps_order || route.ordered_handlers().any(|spec| !spec.is_stored()) {
                 tokio::time::sleep(RESUME_LIMIT).await;
             }
         };

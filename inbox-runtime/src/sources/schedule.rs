@@ -3,6 +3,9 @@
 //! A form of a schedule is its expression and time zone. Running processes record theirs, and the one that was seen
 //! last is in force. A start with any other form begins at that time, so a failed deploy costs the running version no
 //! tick.
+//!
+//! Each consumer takes only the ticks after its own beginning. One that takes over from another name begins after that
+//! name's last tick, so neither a rename nor its rollback runs a tick twice.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -15,9 +18,9 @@ use super::evidence::{Evidence, unreadable};
 use crate::brokers::cron::{Cron, Resume};
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
-use crate::db::{ConsumerRow, ConsumerRows, InboxDatabase, Marks, ScheduleMark};
+use crate::db::{BuildRecord, ConsumerRow, ConsumerRows, InboxDatabase, Marks, ScheduleMark};
 use crate::log_mask::masked;
-use crate::routing::Route;
+use crate::routing::{Begins, Route};
 
 /// How often a running process records its form.
 const INTERVAL: Duration = Duration::from_mins(1);
@@ -29,12 +32,13 @@ fn as_cron(source: &dyn Source) -> Option<&Cron> {
     (source as &dyn Any).downcast_ref()
 }
 
-/// Returns a schedule that resumes where the claims end, or `None` for any other source.
+/// Returns a schedule that resumes where the claims end, and when it begins for each consumer. Returns `None` for any
+/// other source.
 pub(super) async fn resume<Db: InboxDatabase>(
     cx: &Context<Db>,
     route: &Route<Db>,
     source: &dyn Source,
-) -> Result<Option<Arc<dyn Source>>, SourceError> {
+) -> Result<Option<(Arc<dyn Source>, Begins)>, SourceError> {
     let Some(cron) = as_cron(source) else {
         return Ok(None);
     };
@@ -56,9 +60,11 @@ pub(super) async fn resume<Db: InboxDatabase>(
             .await
             .map_err(unreadable)?
             .filter(|it| *it <= now);
-        let since = since(cron, marks, last, cron.is_resumed())
-            .unwrap_or(now)
-            .min(now);
+        let handed_over = last_tick_of_other_names(&evidence, consumer, cron)
+            .await
+            .map_err(unreadable)?;
+        let since = since(cron, marks, last, cron.is_resumed()).max(handed_over);
+        let since = since.unwrap_or(now).min(now);
         let overtaken = if route.has_order() {
             Duration::ZERO
         } else {
@@ -75,7 +81,45 @@ pub(super) async fn resume<Db: InboxDatabase>(
     record(cx, &route.source, cron, Some(&begins))
         .await
         .map_err(unreadable)?;
-    Ok(Some(Arc::new(cron.resumed(resume))))
+    let of_others = evidence.other_marks.iter().filter_map(|(consumer, marks)| {
+        Some((&**consumer, marks.schedules.get(&cron.form())?.since))
+    });
+    let begins = of_others
+        .chain(begins)
+        .map(|(consumer, since)| (consumer.to_owned(), since));
+    Ok(Some((
+        Arc::new(cron.resumed(resume)),
+        Arc::new(begins.collect()),
+    )))
+}
+
+/// Returns the last tick that this service has run in this form, in a build that had other consumers in place of this one.
+async fn last_tick_of_other_names<Db: InboxDatabase>(
+    evidence: &Evidence<'_, Db>,
+    consumer: &str,
+    cron: &Cron,
+) -> sqlx::Result<Option<SystemTime>> {
+    let Some(own) = evidence.route.builds.as_ref().map(|it| &it.own) else {
+        return Ok(None);
+    };
+    let recorded = evidence.builds.by_name.values();
+    let builds =
+        Vec::from_iter(recorded.filter(|it| it.queues == own.queues && own.is_of_same_service(it)));
+    let has =
+        |build: &BuildRecord, name: &str| build.subscriptions.iter().any(|it| it.consumer == name);
+    let mut last = None;
+    for (name, marks) in &evidence.other_marks {
+        let mut with_it = builds.iter().filter(|it| has(it, name)).peekable();
+        // A build with both names has run or kept the ticks for both.
+        if marks.schedules.contains_key(&cron.form())
+            && with_it.peek().is_some()
+            && !with_it.any(|it| has(it, consumer))
+        {
+            let row = evidence.consumers.iter().find(|it| it.name == *name);
+            last = last.max(last_tick(evidence.cx, row, cron).await?);
+        }
+    }
+    Ok(last)
 }
 
 /// Returns since when a consumer has had this form of the schedule, or `None` if it is new or has changed.

@@ -164,10 +164,11 @@ impl RedisSource {
     ///
     /// Defaults to the host name on Linux and Windows, and to `inbox` elsewhere.
     ///
-    /// The name does not affect the [order](Self#ordering). Without one, an instance that restarts with the same name gets its pending entries immediately, without waiting for their
-    /// leases to expire. If two instances share a name, nothing is lost, but the one that connects receives duplicates
-    /// of the other's in-flight entries. When a source opens, it deletes the consumers that have no pending entries and
-    /// have been idle for longer than the lease.
+    /// The name does not affect the [order](Self#ordering). On a stream that needs no order, an instance that restarts
+    /// with the same name gets its pending entries immediately, without waiting for their leases to expire. If two
+    /// instances share a name, nothing is lost, but the one that connects receives duplicates of the other's in-flight
+    /// entries. When a source opens, it deletes the consumers that have no pending entries and have been idle for
+    /// longer than the lease.
     ///
     /// # Examples
     ///

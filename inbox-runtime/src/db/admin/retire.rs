@@ -10,6 +10,7 @@ use crate::db::values::status::MessageStatus::{Pending, Waiting};
 pub(crate) struct KeptRows {
     pub(crate) source: String,
     pub(crate) message_type: Option<String>,
+    pub(crate) has_id: bool,
     pub(crate) count: u64,
 }
 
@@ -24,7 +25,8 @@ fn is_kept<Db: Storing>(consumer: &str) -> String {
 impl<Db: Storing> StoredRows<'_, Db> {
     pub(crate) async fn kept(&mut self, consumer: &str) -> sqlx::Result<Vec<KeptRows>> {
         let select = format!(
-            "SELECT source, message_type, count(*) FROM {} WHERE {} GROUP BY source, message_type",
+            "SELECT source, message_type, count(*), CASE WHEN message_id IS NULL THEN 0 ELSE 1 END AS has_id FROM {} \
+             WHERE {} GROUP BY source, message_type, has_id",
             self.table,
             is_kept::<Db>(consumer),
         );
@@ -34,6 +36,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 source: row.text(0)?,
                 message_type: row.optional_text(1)?,
                 count: row.integer(2)?,
+                has_id: row.flag(3)?,
             });
         }
         Ok(all)
@@ -53,9 +56,14 @@ impl<Db: Storing> StoredRows<'_, Db> {
             Some(name) => format!("= {}", Db::text_literal(name)),
             None => "IS NULL".to_owned(),
         };
+        let has_id = if rows.has_id {
+            "IS NOT NULL"
+        } else {
+            "IS NULL"
+        };
         let select = format!(
             "SELECT id, ordering_key FROM {table} WHERE id > {after} AND {is_kept} AND source = {} \
-             AND message_type {has_type} ORDER BY id LIMIT {limit}",
+             AND message_type {has_type} AND message_id {has_id} ORDER BY id LIMIT {limit}",
             Db::text_literal(&rows.source),
         );
         let (mut deletes, mut keys, mut last) = (Vec::new(), Vec::new(), None);

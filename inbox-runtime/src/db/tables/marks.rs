@@ -90,6 +90,29 @@ impl<Db: Dialect> MarkRows<'_, Db> {
         self.of(source).await
     }
 
+    /// Makes a consumer's schedule begin anew at its next start, as if it had another form until now.
+    #[cfg(feature = "admin")]
+    pub(crate) async fn end_schedules(
+        &mut self,
+        source: &str,
+        consumer: &str,
+        now: SystemTime,
+    ) -> sqlx::Result<()> {
+        let found = self.locked(source).await?.remove(consumer);
+        let Some(mut marks) = found.filter(|it| !it.schedules.is_empty()) else {
+            return Ok(());
+        };
+        marks.schedules = [(
+            "retired".to_owned(),
+            ScheduleMark {
+                since: now,
+                seen_at: now,
+            },
+        )]
+        .into();
+        self.put(source, consumer, &marks).await
+    }
+
     pub(crate) async fn put(
         &mut self,
         source: &str,

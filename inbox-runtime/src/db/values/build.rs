@@ -111,6 +111,21 @@ impl RecordedPlace {
 }
 
 impl BuildRecord {
+    /// Returns `true` if both seem to be one service's source: it has the same name, and the builds share a consumer or
+    /// the crate of a handler.
+    pub(crate) fn is_of_same_service(&self, other: &Self) -> bool {
+        fn crates(build: &BuildRecord) -> BTreeSet<&str> {
+            let functions = build
+                .subscriptions
+                .iter()
+                .filter_map(|it| it.function.as_deref());
+            functions.filter_map(|it| it.split("::").next()).collect()
+        }
+        self.source == other.source
+            && !(self.consumers.is_disjoint(&other.consumers)
+                && crates(self).is_disjoint(&crates(other)))
+    }
+
     /// Returns the key of the build's row. A new address or poll interval does not change it.
     pub(crate) fn name(&self) -> String {
         let queues = Vec::from_iter(self.queues.iter().map(|it| &it.name));

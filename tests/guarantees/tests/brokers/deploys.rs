@@ -493,3 +493,39 @@ async fn one_process_at_a_time_reads_an_ordered_redis_stream() {
         "a stop leaves no turn to expire"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_is_found_behind_ignored_messages() {
+    let log = redis::TestStream::new().await;
+    let sandbox = restored::<Sqlite>(&log).await;
+    for number in 20..40 {
+        Queue::publish(&log, numbered(number, "Other")).await;
+    }
+    log.move_to(40).await;
+    sandbox.run("DELETE FROM inbox_builds").await;
+    let source = Queue::source(&log).ignore_unknown_types();
+    let builder = sandbox.build_with(source, [subscriber("billing", &["Placed"])]);
+    closed(builder, "the database lacks messages")
+        .await
+        .stop()
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_build_that_keeps_ordered_messages_takes_its_turn_at_a_redis_stream() {
+    let (sandbox, stream) = (Postgres::fresh(4).await, redis::TestStream::new().await);
+    let (audit, mail) = (subscriber("audit", &[]), ordered("mail", &[]));
+    let new = sandbox.deploy(Queue::source(&stream), [audit, mail]).await;
+    let old = sandbox
+        .deploy(config(stream.source().consumer_name("old")), [audit])
+        .await;
+    stream.publish_all(0..60).await;
+    sandbox.until_run_by("mail", &ids(0..60)).await;
+    assert_eq!(
+        sandbox.count("inbox_messages").await,
+        0,
+        "two processes have read the stream"
+    );
+    old.stop().await;
+    new.stop().await;
+}

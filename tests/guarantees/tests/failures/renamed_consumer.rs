@@ -70,7 +70,7 @@ async fn messages_that_the_new_name_declines_after_a_rollback_run_under_the_old_
 }
 
 async fn follow_the_recipe(rolls_back: bool) {
-    let (_, recipe) = GUIDE.split_once("was renamed anyway").unwrap();
+    let (_, recipe) = GUIDE.split_once("was renamed without step 1").unwrap();
     let sql = Vec::from_iter(recipe.split("```").filter_map(|it| it.strip_prefix("sql")));
     let [unfinished, of_others, delete] = sql[..] else {
         panic!("{sql:?}");

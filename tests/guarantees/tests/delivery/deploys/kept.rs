@@ -170,16 +170,15 @@ mod tiered {
                 deliver(&sandbox, 0..1, "Placed").await;
                 sandbox.broker.publish("second", numbered(0, "Placed"));
                 sandbox.until_acked().await;
-                if !is_new {
-                    let (admin, old) = (
-                        sandbox.admin().await,
-                        Retirement::new("mail").source("orders"),
-                    );
-                    assert_eq!(admin.retire(&old).await.unwrap(), 0);
-                    sandbox
-                        .run("UPDATE inbox_messages SET source = 'second'")
-                        .await;
-                }
+                let (admin, old) = (
+                    sandbox.admin().await,
+                    Retirement::new("mail").source("orders"),
+                );
+                // A row with an id has taken the place of the second source's copy.
+                assert_eq!(admin.retire(&old).await.unwrap(), u64::from(is_new));
+                sandbox
+                    .run("UPDATE inbox_messages SET source = 'second'")
+                    .await;
                 sandbox.until_run_by("mail", &ids([0])).await;
                 sandbox.until_count(0, UNFINISHED).await;
                 new.stop().await;

@@ -3,9 +3,14 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_guarantees::subscribers::{let_days_pass, subscriber};
-use inbox_guarantees::{BuilderExt as _, Sandbox, TestDatabase, eventually, on_each_database};
-use inbox_runtime::brokers::cron::Cron;
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, accept_ids, bill, eventually,
+    on_each_database,
+};
+use inbox_runtime::admin::Retirement;
+use inbox_runtime::brokers::cron::{Cron, Tick};
 use inbox_runtime::testing::tick;
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, Tx, inbox_handler};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -113,6 +118,81 @@ on_each_database!(
             .await;
         sandbox.until_run_by("billing", &nightly.last(2)).await;
         running.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn each_consumer_has_only_the_ticks_since_it_was_added_or_retired() {
+        let (sandbox, nightly) = (Db::fresh(4).await, Nightly::new(0));
+        let [billing, retired, added] =
+            ["billing", "retired", "added"].map(|it| subscriber(it, &[]));
+        sandbox
+            .deploy(nightly.cron(), [billing, retired])
+            .await
+            .stop()
+            .await;
+        let_days_pass(&sandbox, 3).await;
+        claim(&sandbox, "retired", &nightly.last(4)[0]).await;
+        sandbox
+            .admin()
+            .await
+            .retire(&Retirement::new("retired"))
+            .await
+            .unwrap();
+        let running = sandbox
+            .deploy(nightly.cron(), [retired, added, billing])
+            .await;
+        sandbox.until_run_by("billing", &nightly.last(3)).await;
+        running.stop().await;
+        assert_eq!(sandbox.ledger_total().await, 3);
+    }
+
+    #[inbox_handler(consumer = "old")]
+    async fn settle(_: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        let fee = OrderPlaced {
+            account: "acc-1".into(),
+            amount: 1,
+        };
+        bill!(Db, fee, id, tx);
+        Ok(())
+    }
+
+    #[inbox_handler(consumer = "new")]
+    async fn renamed(tick: Tick, tx: &mut Tx<Db>, id: MessageId) -> Result<(), HandlerError> {
+        settle(tick, tx, id).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_rename_and_its_rollback_run_each_tick_once() {
+        let sandbox = Db::fresh(4).await;
+        let builder = || sandbox.build_with(Cron::new("settle", "* * * * * *"), []);
+        let run = async |builder: InboxBuilder<Db>| {
+            let (before, running) = (sandbox.ledger_total().await, builder.start().await);
+            eventually("two ticks have run", || async {
+                sandbox.ledger_total().await >= before + 2
+            })
+            .await;
+            running.stop().await;
+        };
+        run(builder().register(settle::handler())).await;
+        let refused = builder()
+            .register(renamed::handler())
+            .build()
+            .await
+            .unwrap_err();
+        accept_ids(&sandbox.admin().await, &refused).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        run(builder().register(renamed::handler())).await;
+        run(builder().register(settle::handler())).await;
+        let second = |id: &String| {
+            id.split(':')
+                .nth(2)
+                .map_or(0, |it| it[..2].parse::<u8>().unwrap())
+        };
+        let ticks = sandbox.ledger().await;
+        assert!(
+            ticks.is_sorted_by(|one, next| (second(one) + 1) % 60 == second(next)),
+            "{ticks:?}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
