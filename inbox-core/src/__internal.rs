@@ -19,8 +19,8 @@ pub use crate::handler::steps::{StepRequest, StepResult, StepStart, lend_tx, wor
 pub use crate::message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, IdProblem, InvalidConsumerName,
     InvalidDocument, MAX_CREATED_AHEAD, MAX_ID_BYTES, PayloadHash, StoredId, encoded_twice,
-    inventory, limit_decompression, read_document, restore_unsigned, stored_id, take_unsigned,
-    unusable_at, write_document,
+    inventory, is_absent, key_bytes, key_text, limit_decompression, read_document,
+    restore_unsigned, stored_id, take_unsigned, unusable_at, write_document,
 };
 pub use crate::outgoing::{
     Cause, Published, RunningCall, Target, check_without_tenant, default_created_at,

@@ -4,7 +4,7 @@
 ///
 /// | situation | `Broker` | `Sender` |
 /// |---|---|---|
-/// | The message has no id. | dead letter | [rejected](crate::adapter::Settle::reject) |
+/// | Its consumer is paused, or the inbox stops. | nacked | parked |
 /// | The handler fails, or asks for a delay. | counted and retried | counted and parked |
 /// | Every message fails permanently. | an enabled circuit breaker opens | processing continues |
 /// | A copy is in flight. | waits | waits, or is nacked |

@@ -47,15 +47,6 @@ pub trait Settle: Send + Sync {
         dispositions: Vec<(SettleToken, Disposition)>,
     ) -> Vec<Result<(), SettleError>>;
 
-    /// Records why a [sender's](crate::adapter::Peer::Sender) message is invalid, such as a missing id.
-    ///
-    /// The inbox nacks the delivery afterward, and stores nothing about it. Send `reason` together with that nack, and
-    /// do not ask the sender to retry. The text does not quote the payload. If a delivery gets several reasons, send
-    /// any one of them. This method is never called if the peer is a broker.
-    fn reject(&self, token: &SettleToken, reason: String) {
-        let _ = (token, reason);
-    }
-
     /// Returns `true` if the assignment is known to have ended.
     ///
     /// The inbox then starts no more of its deliveries, because they cannot be settled and will be redelivered.

@@ -57,11 +57,13 @@ pub struct HandlerSpec {
     pub messages_per_transaction: Option<usize>,
     /// Where the ordering key comes from. If this is `None`, the source's own key is used, if it has one.
     pub order_by: Option<&'static Place>,
+    /// Whether a message that has nothing in the place of `order_by` runs unordered. By default, it is dead-lettered.
+    pub allows_missing_key: bool,
     /// The limits of a batch, or `None` if the handler takes one message per call.
     pub batch: Option<BatchLimits>,
     /// Whether a message is acked after it is processed or after it is stored. Defaults to [`Mode::Inline`].
     pub mode: Mode,
-    /// Whether a dead letter blocks later stored messages with the same ordering key. By default, it does.
+    /// Whether a dead letter blocks later messages with the same ordering key. By default, it does.
     pub after_dead_letter: AfterDeadLetter,
     /// The header or payload field that holds the earliest time at which a stored message may run, if any.
     pub not_before: Option<&'static Place>,
@@ -94,6 +96,7 @@ impl HandlerSpec {
             isolation: None,
             messages_per_transaction: None,
             order_by: None,
+            allows_missing_key: false,
             batch: None,
             mode: Mode::Inline,
             after_dead_letter: AfterDeadLetter::Block,
@@ -208,13 +211,26 @@ impl HandlerSpec {
         self
     }
 
+    /// Lets a message run unordered if it has nothing in the place of [`order_by`](Self::order_by()).
+    #[must_use]
+    pub const fn allow_missing_key(mut self) -> Self {
+        self.allows_missing_key = true;
+        self
+    }
+
     /// Sets whether a dead letter blocks its ordering key. Defaults to [`AfterDeadLetter::Block`].
     ///
-    /// Requires [`Mode::Stored`] and [`order_by`](Self::order_by()).
+    /// Requires [`order_by`](Self::order_by()).
     #[must_use]
     pub const fn after_dead_letter(mut self, policy: AfterDeadLetter) -> Self {
         self.after_dead_letter = policy;
         self
+    }
+
+    /// Returns `true` if a dead letter keeps the later messages of its key waiting. A source's own key does not.
+    #[must_use]
+    pub const fn blocks_key(&self) -> bool {
+        self.order_by.is_some() && matches!(self.after_dead_letter, AfterDeadLetter::Block)
     }
 
     /// Sets the header or payload field that holds the earliest time at which a message may run.
@@ -248,7 +264,7 @@ pub enum Mode {
     Stored,
 }
 
-/// The effect of a dead letter on later stored messages with the same ordering key.
+/// The effect of a dead letter on later messages with the same ordering key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum AfterDeadLetter {

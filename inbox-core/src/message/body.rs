@@ -227,9 +227,8 @@ pub fn unusable_at(envelope: &Envelope, place: &Place) -> Option<UnreadablePaylo
         _ => envelope.read(place),
     };
     unreadable_at(envelope, place).or_else(|| {
-        let why = format!(
-            "`{place}` has several different values, or one that is neither text nor an integer"
-        );
+        let why =
+            format!("`{place}` is neither text nor an integer, or has several different values");
         found.is_err().then(|| UnreadablePayload::new(why))
     })
 }

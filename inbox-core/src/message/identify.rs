@@ -145,7 +145,7 @@ impl Envelope {
         Ok(match place {
             Place::IdProperty => self.id.as_deref().map(Cow::Borrowed),
             Place::TypeProperty => self.type_name(),
-            Place::KeyProperty => self.key.as_deref().map(Cow::Borrowed),
+            Place::KeyProperty => self.key.as_deref().map(super::key::identity),
             Place::CorrelationIdProperty => self.correlation_id.as_deref().map(Cow::Borrowed),
             Place::CloudEventId => self.event_id()?.map(Cow::Owned),
             Place::Header(name) => self.header_text(name)?,
@@ -361,6 +361,12 @@ impl fmt::Display for Location<'_> {
             ),
         }
     }
+}
+
+/// Returns `true` if a place is missing or null, as opposed to holding a value that is no text.
+#[must_use]
+pub fn is_absent(envelope: &Envelope, place: &Place) -> bool {
+    matches!(envelope.read(place), Ok(None))
 }
 
 /// Claims store the result, so its format must not change.

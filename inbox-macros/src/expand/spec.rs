@@ -105,7 +105,10 @@ fn stored(args: &Args, root: &impl ToTokens, place: Span) -> TokenStream {
         quote_spanned!(place=> .after_dead_letter(#root::__private::AfterDeadLetter::#variant))
     });
     let not_before = set_place("not_before", args.not_before.as_ref(), root, place);
-    quote!(#mode #after_dead_letter #not_before)
+    let missing_key = args
+        .allows_missing_key
+        .then(|| quote_spanned!(place=> .allow_missing_key()));
+    quote!(#mode #after_dead_letter #missing_key #not_before)
 }
 
 /// Output: `.id(const { &Place::header("x-id") })`

@@ -13,7 +13,7 @@ use super::values::{
     number,
     place::Place,
     root::Root,
-    stored::{AfterDeadLetter, Mode},
+    stored::{AfterDeadLetter, Mode, allows_missing_key},
 };
 use crate::diag::{Diagnostic, Diagnostics};
 use proc_macro2::{Ident, TokenStream};
@@ -35,6 +35,7 @@ pub(crate) struct Args {
     pub(crate) retry: Option<Retry>,
     pub(crate) isolation: Option<Isolation>,
     pub(crate) order_by: Option<Place>,
+    pub(crate) allows_missing_key: bool,
     /// Present even if its limits are wrong, because it decides the type of the first parameter.
     pub(crate) batch: Option<Batch>,
     /// Whether an unknown option is probably a misspelling of `batch`.
@@ -83,9 +84,9 @@ impl Args {
         })
     }
 
-    /// Reports one error even if several options need stored mode, and none if `mode` itself is invalid.
+    /// Reports no error if `mode` itself is invalid.
     fn without_stored_mode(&self, read: &SeenOptions) -> Option<Diagnostic> {
-        let key = self.key("after_dead_letter").or(self.key("not_before"))?;
+        let key = self.key("not_before")?;
         let verb = match self.mode {
             Some(Mode::Inline) => "write",
             None if read.lacks("mode") => "add",
@@ -97,13 +98,15 @@ impl Args {
     }
 
     fn without_order(&self, read: &SeenOptions) -> Option<Diagnostic> {
-        let key = self.key("after_dead_letter")?;
-        (self.mode == Some(Mode::Stored) && read.lacks("order_by")).then(|| {
+        let key = self.key("after_dead_letter").or(self.key("missing_key"))?;
+        read.lacks("order_by").then(|| {
             Diagnostic::new(
                 key,
-                "`after_dead_letter` has no effect without `order_by`: no message waits for another",
+                format!("`{key}` has no effect without `order_by`: no message waits for another"),
             )
-            .help("add `order_by` with the place of the ordering key, or remove `after_dead_letter`")
+            .help(format!(
+                "add `order_by` with the place of the ordering key, or remove `{key}`"
+            ))
         })
     }
 }
@@ -141,6 +144,7 @@ impl Target for Args {
             }
             "isolation" => self.isolation = Some(Isolation::read(option, value)?),
             "order_by" => self.order_by = Some(Place::read(option, value)?),
+            "missing_key" => self.allows_missing_key = allows_missing_key(option, value)?,
             "messages_per_transaction" => {
                 self.messages_per_transaction =
                     Some(number::read(option, value, number::MAX_MESSAGES)?)

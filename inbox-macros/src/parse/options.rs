@@ -79,6 +79,12 @@ pub(crate) const OPTIONS: &[AttrOption] = &[
         parts: &[],
     },
     AttrOption {
+        name: "missing_key",
+        example: r#"missing_key = "unordered""#,
+        default: "`\"dead_letter\"`",
+        parts: &[],
+    },
+    AttrOption {
         name: "batch",
         example: "batch(max = 100)",
         default: "one message per call",

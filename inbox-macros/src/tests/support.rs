@@ -40,7 +40,7 @@ fn is_handler_attribute(token: &TokenTree) -> bool {
 }
 
 pub(super) const OPTIONS: &str = "the options are `consumer`, `on`, `from`, `id`, `created_at`, `timeout`, `max_attempts`, `retry`, \
-                       `isolation`, `order_by`, `batch`, `messages_per_transaction`, `mode`, `after_dead_letter`, `not_before`, `crate`";
+                       `isolation`, `order_by`, `missing_key`, `batch`, `messages_per_transaction`, `mode`, `after_dead_letter`, `not_before`, `crate`";
 
 pub(super) const PRODUCER_ID: &str = "use an id set by the producer, e.g. `id = \"message_id\"`; if it sets none, read about `Place::BrokerId`";
 

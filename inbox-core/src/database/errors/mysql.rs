@@ -6,6 +6,7 @@ use sqlx::mysql::MySqlDatabaseError;
 use super::{ErrorClass, classify_driver_error};
 
 pub const ER_DUP_ENTRY: u16 = 1062;
+pub const ER_WARNING_NOT_COMPLETE_ROLLBACK: u16 = 1196;
 const ER_LOCK_WAIT_TIMEOUT: u16 = 1205;
 const ER_LOCK_DEADLOCK: u16 = 1213;
 /// A subquery has returned more than one row.

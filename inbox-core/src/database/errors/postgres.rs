@@ -12,6 +12,7 @@ pub const IN_FAILED_TRANSACTION: &str = "25P02";
 pub const SERIALIZATION_FAILURE: &str = "40001";
 pub const DEADLOCK_DETECTED: &str = "40P01";
 pub const INSUFFICIENT_PRIVILEGE: &str = "42501";
+pub const UNDEFINED_OBJECT: &str = "42704";
 pub const UNDEFINED_FUNCTION: &str = "42883";
 pub const DUPLICATE_STATEMENT: &str = "42P05";
 pub const LOCK_NOT_AVAILABLE: &str = "55P03";

@@ -1,4 +1,4 @@
-//! The mode, and the options that only a stored handler has.
+//! The mode, and the options that go with an ordering key.
 
 use super::literal;
 use crate::diag::Diagnostic;
@@ -34,4 +34,12 @@ impl AfterDeadLetter {
         let choices = [("block", Self::Block), ("continue", Self::Continue)];
         literal::choice(option, value, &choices)
     }
+}
+
+pub(crate) fn allows_missing_key(option: &AttrOption, value: &Expr) -> Result<bool, Diagnostic> {
+    literal::choice(
+        option,
+        value,
+        &[("dead_letter", false), ("unordered", true)],
+    )
 }

@@ -1,4 +1,4 @@
-//! Errors about the options `mode`, `after_dead_letter` and `not_before`.
+//! Errors about the options `mode`, `after_dead_letter`, `missing_key` and `not_before`.
 
 use crate::tests::support::{assert_further_options, assert_values};
 
@@ -29,11 +29,23 @@ fn an_option_without_effect_is_one_error() {
             )],
         ),
         (
-            r#"mode = "inline", after_dead_letter = "block", not_before = "header:due""#,
+            r#"mode = "inline", not_before = "header:due""#,
             &[(
-                "`after_dead_letter` has no effect on an inline handler",
-                r#"write `mode = "stored"`, or remove `after_dead_letter`"#,
-                "after_dead_letter",
+                "`not_before` has no effect on an inline handler",
+                r#"write `mode = "stored"`, or remove `not_before`"#,
+                "not_before",
+            )],
+        ),
+        (
+            r#"order_by = "key", after_dead_letter = "continue", missing_key = "unordered""#,
+            &[],
+        ),
+        (
+            r#"missing_key = "unordered""#,
+            &[(
+                "`missing_key` has no effect without `order_by`: no message waits for another",
+                "add `order_by` with the place of the ordering key, or remove `missing_key`",
+                "missing_key",
             )],
         ),
         (
