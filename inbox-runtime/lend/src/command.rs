@@ -245,14 +245,14 @@ fn statements(text: &str) -> Vec<&str> {
 }
 
 /// Returns `false` for spaces and comments.
-fn is_word(token: &str) -> bool {
+pub(crate) fn is_word(token: &str) -> bool {
     !matches!(
         token.as_bytes(),
         [b' ' | b'\t'..=b'\r'] | [b'-', b'-', ..] | [b'/', b'*', ..]
     )
 }
 
-fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         // An unterminated token takes the rest.
         let token;

@@ -27,6 +27,7 @@ mod defaults;
 mod failure;
 mod forward;
 mod loan;
+mod local;
 mod prepare;
 mod savepoint;
 mod socket;

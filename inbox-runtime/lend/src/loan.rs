@@ -22,6 +22,7 @@ use crate::connection::{Connection, Forward, Request};
 use crate::defaults::{Defaults, DriverSettings};
 use crate::failure::{Failure, Failures, IDLE_LIMIT, LINGER_LIMIT, outage};
 use crate::forward;
+use crate::local::LocalSettings;
 use crate::prepare::Prepared;
 use crate::savepoint::{roll_back, set_modes};
 use crate::socket::Listener;
@@ -286,6 +287,7 @@ impl<'t> Loan<'t> {
         }
         conn.status = TransactionStatus::Transaction;
         conn.complete("BEGIN");
+        let mut local = LocalSettings::default();
         let is_commit = loop {
             *self.idle_since.lock() = Some(Instant::now());
             let request = self.next(conn).await;
@@ -298,7 +300,18 @@ impl<'t> Loan<'t> {
                 Some(Request::Rollback) => break false,
                 Some(Request::Commit) => break conn.status != TransactionStatus::Error,
                 Some(Request::Forward(request)) => {
-                    self.forward(&mut savepoint, conn, request).await
+                    let saved = match &request {
+                        _ if conn.status == TransactionStatus::Error => Ok(()),
+                        Forward::Prepare(_) => Ok(()),
+                        Forward::Execute(it, values) => {
+                            local.save(&mut savepoint, it.sql().as_str(), values).await
+                        }
+                        Forward::Query(sql) => local.save(&mut savepoint, sql, &Vec::new()).await,
+                    };
+                    match saved {
+                        Ok(()) => self.forward(&mut savepoint, conn, request).await,
+                        failed => failed,
+                    }
                 }
                 Some(Request::Savepoint(sql)) => {
                     self.nested_savepoint(&mut savepoint, conn, sql).await
@@ -314,6 +327,10 @@ impl<'t> Loan<'t> {
         };
         conn.status = TransactionStatus::Idle;
         if is_commit {
+            local
+                .restore(&mut savepoint)
+                .await
+                .map_err(Failure::Savepoint)?;
             savepoint.release().await.map_err(Failure::Savepoint)?;
             conn.complete("COMMIT");
         } else {

@@ -3,6 +3,9 @@
 //! A cached statement is described without the server, so a migration can make its description wrong. The server
 //! notices that when the statement runs. If the driver fails before then, the loan clears the cache.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
 use inbox_core::Tx;
 use sqlx::postgres::types::Oid;
 use sqlx::postgres::{PgColumn, PgStatement, PgTypeInfo};
@@ -11,6 +14,7 @@ use sqlx::{
     Statement as _,
 };
 
+use crate::command::tokens;
 use crate::failure::Failure;
 
 /// A statement as it was described to the driver.
@@ -26,6 +30,10 @@ impl Prepared {
         // The cache goes by the text alone, but the same text can come with other types, also from the handler itself.
         if sql.contains('$') || !oids.is_empty() {
             sql += &format!("\n-- {oids:?}");
+        }
+        if has_relative_time(&sql) {
+            static SEEN: AtomicU64 = AtomicU64::new(0);
+            sql += &format!("\n-- {}", SEEN.fetch_add(1, Relaxed));
         }
         let declared = Vec::from_iter(oids.iter().map(|oid| PgTypeInfo::with_oid(Oid(*oid))));
         match tx
@@ -65,6 +73,20 @@ impl Prepared {
             .map(shape)
             .eq(actual.iter().map(shape))
     }
+}
+
+/// Returns `true` if a statement has a literal such as `'now'`, which gets its value when it is prepared.
+fn has_relative_time(sql: &str) -> bool {
+    let is_relative = |word: &str| {
+        ["now", "today", "tomorrow", "yesterday"]
+            .iter()
+            .any(|it| word.eq_ignore_ascii_case(it))
+    };
+    let mut literals = tokens(sql).filter(|it| it.len() > 1 && it.ends_with(['\'', '$']));
+    literals.any(|it| {
+        it.split(|c: char| !c.is_ascii_alphabetic())
+            .any(is_relative)
+    })
 }
 
 pub(crate) fn oid(info: &PgTypeInfo) -> u32 {

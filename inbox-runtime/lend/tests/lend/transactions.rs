@@ -43,6 +43,57 @@ async fn a_rollback_undoes_everything_since_its_begin_after_inner_rollbacks() {
 }
 
 #[tokio::test]
+async fn a_local_setting_ends_with_the_transaction_of_the_driver() {
+    let work = Work::lent(async |url, message| {
+        let mut conn = connect(&url).await?;
+        let state = "SELECT concat(current_setting('search_path'), current_setting('app.tenant', true), \
+            current_setting('TimeZone'))";
+        let before: String = sqlx::query_scalar(state).fetch_one(&mut conn).await?;
+        let mut tx = conn.begin().await?;
+        match &*message.id {
+            "bound" => {
+                let set = sqlx::query("SELECT set_config($1, $2, true)");
+                set.bind("search_path")
+                    .bind("tenant")
+                    .execute(&mut *tx)
+                    .await?;
+            }
+            text => run(&mut *tx, text).await?,
+        }
+        let inside: String = sqlx::query_scalar(state).fetch_one(&mut *tx).await?;
+        tx.commit().await?;
+        let after: String = sqlx::query_scalar(state).fetch_one(&mut conn).await?;
+        assert!(
+            inside != before && after == before,
+            "{before}, {inside}, {after}"
+        );
+        write(&mut conn, &message.id).await
+    });
+    let ids = [
+        "SET LOCAL search_path = tenant",
+        "SET LOCAL app.tenant = 'a'; SET LOCAL app.tenant = 'b'",
+        "set local time zone 'Asia/Tokyo'",
+        "bound",
+    ];
+    assert_eq!(work.on(&ids).await.ledger().await, ids);
+}
+
+#[tokio::test]
+async fn a_literal_that_names_the_present_is_read_for_each_message() {
+    let work = Work::lent(async |url, _| {
+        let mut conn = connect(&url).await?;
+        let now = sqlx::query_scalar("SELECT 'now'::timestamptz::text");
+        let now: String = now.fetch_one(&mut conn).await?;
+        write(&mut conn, &now).await
+    });
+    let times = work.on(&["m-1", "m-2", "m-3"]).await.ledger().await;
+    assert!(
+        times.len() == 3 && times.is_sorted_by(|a, b| a < b),
+        "{times:?}"
+    );
+}
+
+#[tokio::test]
 async fn no_commit_of_the_driver_commits_the_claim() {
     let work = Work::lent(async |url, message| {
         let mut conn = connect(&url).await?;
