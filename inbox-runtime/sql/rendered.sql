@@ -463,17 +463,25 @@ WITH retrying AS (
             head_consumer,
             head_message,
             head_key,
-            (
-                SELECT failed.first_failed_at
-                FROM "public"."inbox_attempts" AS failed
-                WHERE failed.message_id = head.head_message
-                    AND failed.consumer_name = head.head_consumer
-                    AND failed.attempts > 0
+            COALESCE(
+                (
+                    SELECT failed.first_failed_at
+                    FROM "public"."inbox_attempts" AS failed
+                    WHERE failed.message_id = head.head_message
+                        AND failed.consumer_name = head.head_consumer
+                        AND failed.attempts > 0
+                ),
+                    head.uncounted_since
             ) AS since
         FROM (
             SELECT *
             FROM (
-                SELECT id, consumer_name AS head_consumer, message_id AS head_message, ordering_key AS head_key
+                SELECT id,
+                    consumer_name AS head_consumer,
+                    message_id AS head_message,
+                    ordering_key AS head_key,
+                    CASE WHEN last_error IS NOT NULL AND requested_until IS NULL
+                        THEN delayed_since END AS uncounted_since
                 FROM "public"."inbox_messages"
                 WHERE status = 'pending' AND is_retry = 1 AND consumer_name = 'billing'
                 ORDER BY consumer_name, is_retry, next_attempt_at LIMIT 100000
@@ -481,7 +489,12 @@ WITH retrying AS (
             UNION ALL
             SELECT *
             FROM (
-                SELECT id, consumer_name AS head_consumer, message_id AS head_message, ordering_key AS head_key
+                SELECT id,
+                    consumer_name AS head_consumer,
+                    message_id AS head_message,
+                    ordering_key AS head_key,
+                    CASE WHEN last_error IS NOT NULL AND requested_until IS NULL
+                        THEN delayed_since END AS uncounted_since
                 FROM "public"."inbox_messages"
                 WHERE status IN ('processing', 'done', 'dead')
                     AND claimed_at IS NOT NULL

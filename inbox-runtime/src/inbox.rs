@@ -5,6 +5,7 @@ use std::future::{Pending, pending};
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use inbox_core::__private::ProcessOne;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
@@ -15,7 +16,7 @@ use crate::admin::Admin;
 use crate::context::Context;
 use crate::db::{FailureText, InboxDatabase};
 use crate::direct::{Outcome, ProcessError, ProcessRequest, Processor};
-use crate::dispatch::{Dispatcher, Job, Taken, nack, run_worker};
+use crate::dispatch::{Dispatcher, Job, Taken, give_back, run_worker};
 use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
@@ -349,11 +350,13 @@ impl<Db: InboxDatabase> Inbox<Db> {
             };
             tokio::select! {
                 biased;
-                jobs = unstarted => nacked += nack(jobs, None).await,
+                jobs = unstarted => nacked += give_back(dispatcher, jobs).boxed().await,
                 aborted = &mut ending => break aborted,
             }
         };
-        nacked += nack(dispatcher.queue.try_drain(), None).await;
+        nacked += give_back(dispatcher, dispatcher.queue.try_drain())
+            .boxed()
+            .await;
         ShutdownReport { nacked, aborted }
     }
 }

@@ -26,6 +26,8 @@ const EVENTS_LOST: &str =
     "A message whose id is taken may be a separate event, and not a retry. If so, it is lost.";
 const CLAIMS_EXPIRED: &str = "If a copy of one of these was processed longer ago than the retention period, it is \
     applied again.";
+const OUT_OF_ORDER: &str = "Later messages with the ordering key of one of these may have run, and it could undo their \
+    work.";
 const RETRIES_RUN: &str = "A message whose id is taken gets its id read again. Some may be the producer's retries of \
     events that already ran. Unless you have followed \"Repairing a wrong id\" in the guide, those run a second time, with \
     their external calls.";
@@ -184,10 +186,12 @@ impl Action {
             Self::DiscardAll(_) | Self::Rows(RowAction::Discard { .. }, _)
         );
         let warnings: &[_] = match self {
-            Self::ForceReplayAll(filter) if !filter.names_cause() => &[CLAIMS_EXPIRED],
+            Self::ForceReplayAll(filter) if !filter.names_cause() => {
+                &[CLAIMS_EXPIRED, OUT_OF_ORDER]
+            }
             // The purge keeps the claims that these would meet.
             Self::ForceReplayAll(_) if is_taken => &[RETRIES_RUN, STILL_TAKEN],
-            Self::ForceReplayAll(_) => &[CLAIMS_EXPIRED, RETRIES_RUN, STILL_TAKEN],
+            Self::ForceReplayAll(_) => &[CLAIMS_EXPIRED, OUT_OF_ORDER, RETRIES_RUN, STILL_TAKEN],
             _ if is_taken && keeps_record => &[EVENTS_LOST, COPIES_IGNORED],
             _ if is_taken => &[EVENTS_LOST],
             _ if keeps_record => &[COPIES_IGNORED],

@@ -554,6 +554,7 @@ fn remedy(entry: &DeadLetterEntry) -> Option<&'static str> {
             "Fix the handler's `created_at` option and replay the message, or resend it with a valid time and discard \
              this dead letter."
         }
+        R::NoOrderingKey => "Fix the cause. A replay runs outside any order, so it needs force.",
         R::Canceled => "Replay the message to run it now, or discard it.",
         _ => "Fix the cause, then replay the message. If it fails again, this dead letter reopens.",
     })

@@ -175,14 +175,10 @@ SELECT message_id, 'parked', 0, 0 FROM {messages}
 WHERE $3 AND message_id = ANY ($1) AND consumer_name = $2 AND status NOT IN ('done', 'dead', 'stopped');
 
 -- name: head
--- Follows the claims of inline messages that keep the order of their keys $1. Returns the first unfinished row that the
--- consumer $2 has under each of them.
-PREPARE {name} (text[], text) AS
-SELECT asked.key, head.status, head.is_retry FROM unnest((SELECT $1)) AS asked (key), LATERAL (
-    SELECT status, is_retry FROM {messages}
-    WHERE consumer_name = $2 AND ordering_key = asked.key AND status >= 'pending'
-    ORDER BY status, id LIMIT 1
-) AS head;
+-- Follows the claims of inline messages that keep the order of their keys $2. Returns the first unfinished row that the
+-- consumer $1 has under each of them.
+PREPARE {name} (text, text[]) AS
+SELECT asked.key, head.status, head.is_retry FROM unnest((SELECT $2)) AS asked (key), LATERAL ({first_row}) AS head;
 
 -- name: existing
 -- Confirms duplicates. Returns the id, the payload hash, the age in microseconds and the type of each claim that

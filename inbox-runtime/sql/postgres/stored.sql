@@ -45,13 +45,13 @@ SELECT concat(
 -- A queue's statistics are always stale, so each condition is written to suit only one index. With `done_at IS NOT
 -- NULL`, the planner could read all done rows through the purge's index. With `ordering_key = ..`, it could read the
 -- primary key backward. With `status >= 'pending'`, it could look for retries among the dead entries.
-SELECT id, status FROM (
-    SELECT later.id, later.status
+SELECT id, status, is_retry FROM (
+    SELECT later.*
     -- These ranges also cover `stopped`, and the statuses of a later version. The bounds have only letters, because an
     -- English collation sorts symbols first.
     FROM (VALUES ('pending', 'processing'), ('processing', 'waiting'), ('waiting', 'zz')) AS statuses (low, high),
     LATERAL (
-        SELECT id, status FROM {messages}
+        SELECT id, status, is_retry FROM {messages}
         WHERE consumer_name = {consumer} AND ordering_key = asked.key AND status >= 'pending' AND status < statuses.high
             AND (status, id) > (statuses.low, COALESCE((
                 SELECT id FROM {messages}
@@ -62,7 +62,7 @@ SELECT id, status FROM (
         ORDER BY status, id LIMIT 1
     ) AS later
     UNION ALL (
-        SELECT id, status FROM {messages}
+        SELECT id, status, is_retry FROM {messages}
         WHERE consumer_name = {consumer} AND ordering_key = asked.key
             AND is_retry = 1 AND status > 'done' AND (status, id) > ('pending', 0)
         ORDER BY status, id LIMIT 1
@@ -140,7 +140,7 @@ WITH ended AS (
     UPDATE {messages}
     SET status = 'done', next_attempt_at = statement_timestamp(), claimed_by = NULL, claim_token = NULL,
         claimed_at = CASE WHEN ordering_key IS NOT NULL THEN claimed_at END,
-        done_at = CASE WHEN ordering_key IS NULL THEN statement_timestamp() END
+        done_at = CASE WHEN ordering_key IS NULL OR claimed_at IS NULL THEN statement_timestamp() END
     WHERE id = ANY ($1) AND claim_token = ANY ($2)
     RETURNING 1
 )

@@ -23,11 +23,12 @@ UPDATE {messages} SET claimed_at = @now, next_attempt_at = @now_plus({duration})
 
 -- name: end_lease
 -- Sets the leased {rows} to `done`, `dead` or `stopped`. The head of an ordering key keeps `claimed_at` until the next
--- message has been made pending.
+-- message has been made pending. A follower has none, and needs none. `key.rs` explains the values of `is_stored`.
 UPDATE {messages}
 SET status = '{status}', next_attempt_at = @now, claimed_by = NULL, claim_token = NULL,
     claimed_at = CASE WHEN ordering_key IS NOT NULL AND '{status}' <> 'stopped' THEN claimed_at END,
-    done_at = CASE WHEN ordering_key IS NULL AND '{status}' = 'done' THEN @now END
+    done_at = CASE WHEN (ordering_key IS NULL OR claimed_at IS NULL) AND '{status}' = 'done' THEN @now END,
+    is_stored = CASE WHEN '{status}' = 'stopped' AND is_stored = 2 THEN 3 ELSE is_stored END
 WHERE {rows};
 
 -- The rest is for databases without arrays. PostgreSQL has `store` and `lease` instead.
@@ -46,6 +47,16 @@ VALUES {rows};
 -- A message that is due {due} microseconds after 1970.
 ({parameters}, 0, '{status}', @now, @now, @from_epoch({due}), @greatest(@now, @from_epoch({due})));
 
+-- name: insert_retries
+-- Parks inline messages that have been tried, with their ordering keys. {rows} is a list of `retry_row`.
+INSERT INTO {messages} (message_id, consumer_name, source, message_type, headers, payload, caused_by, ordering_key,
+    last_error, created_at, is_stored, status, next_attempt_at, delayed_since, requested_until)
+VALUES {rows};
+
+-- name: retry_row
+({parameters}, 'waiting', @now_plus({delay}), @now_plus(-{age}),
+    CASE WHEN {is_requested} = 1 THEN @now_plus({delay}) END)
+
 -- name: due_rows
 -- The clauses for up to $2 due messages of the consumer $1.
 FROM {messages}
@@ -60,14 +71,29 @@ ORDER BY next_attempt_at, id LIMIT $2;
 -- name: scan_position
 @to_epoch(next_attempt_at)
 
--- name: select_due
--- Selects and locks the due messages. `lease_rows` follows in the same transaction.
-SELECT id, source, headers, payload, message_type, caused_by, lost_leases,
-    @age(NULLIF(stored_at, received_at)), @scan_position,
-    @age(@greatest(stored_at, COALESCE(not_before, stored_at), COALESCE(requested_until, stored_at))),
+-- name: leased_columns
+id, source, headers, payload, message_type, caused_by, lost_leases,
+    @age(NULLIF(stored_at, received_at)) AS waited, @scan_position AS due_at,
+    @age(@greatest(stored_at, COALESCE(not_before, stored_at), COALESCE(requested_until, stored_at))) AS age,
     -- The columns that tell the kind of row, which are read by name.
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     @to_epoch(created_at) AS created_at_micros, is_stored
+
+-- name: followers
+-- Selects the first waiting rows of an ordering key, and whether each may run with its head. With `=` on the status,
+-- PostgreSQL could read other keys' rows.
+SELECT * FROM (
+    SELECT @leased_columns,
+        CASE WHEN status = 'waiting' AND is_retry = 0 AND @is_reached(next_attempt_at)
+            AND (claim_token IS NULL OR claim_token = concat('{nonce}', id)) THEN 1 ELSE 0 END AS may_follow
+    FROM {messages}
+    WHERE consumer_name = {consumer} AND ordering_key = {key} AND status >= 'pending' AND status >= 'waiting'
+    ORDER BY status, id LIMIT {limit}
+) AS followers
+
+-- name: select_due
+-- Selects and locks the due messages. `lease_rows` follows in the same transaction.
+SELECT @leased_columns
 {due_rows}
 @skip_locked;
 

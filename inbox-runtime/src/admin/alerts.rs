@@ -65,7 +65,8 @@ pub(super) fn stopped_with<'r>(consumer: &str, running: &[&'r ProcessReport]) ->
     let mut stopped = BTreeSet::new();
     for report in running {
         let inline = report.inline.iter().filter(|it| it.consumer == consumer);
-        for source in inline.filter_map(|it| it.source.as_deref()) {
+        let sources = inline.filter_map(|it| it.source.as_deref());
+        for source in sources.filter(|it| !report.senders.contains(*it)) {
             stopped.extend(
                 report
                     .subscriptions_to(source)

@@ -111,7 +111,8 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
     /// use up attempts, and raises an alert. Returns `false` if the consumer was already paused.
     ///
     /// A paused stored consumer keeps storing messages. A paused inline consumer closes its sources, **which also stops
-    /// the other consumers of those sources**. [`stopped_by_pausing`](Self::stopped_by_pausing) names them.
+    /// the other consumers of those sources**. [`stopped_by_pausing`](Self::stopped_by_pausing) names them. A
+    /// webhook stays open, and parks the paused consumer's messages.
     /// [`Inbox::process`](crate::Inbox::process) returns [`Retry`](crate::Outcome::Retry) for the consumer's messages.
     ///
     /// # Errors

@@ -104,10 +104,10 @@ pub enum AdminError {
         /// The requested id.
         id: i64,
     },
-    /// The dead letter's message was or may have been processed, so a replay could apply it twice.
+    /// A replay could apply the dead letter's message twice, or after later messages of its ordering key.
     #[error(
-        "dead letter {id} (`{reason}`) needs a forced replay, because {explanation}; if your data shows that it has had \
-         no effect, run `{command}`"
+        "dead letter {id} (`{reason}`) needs a forced replay, because {explanation}; if your data shows that this is \
+         safe, run `{command}`"
     )]
     NeedsForce {
         /// The id of the dead letter.
@@ -183,9 +183,9 @@ pub enum AdminError {
         /// The requested id.
         id: i64,
     },
-    /// The stored message does not block an ordering key.
+    /// The message does not block an ordering key.
     #[error(
-        "stored message {head} does not block an ordering key; it may have been resumed, skipped or discarded"
+        "message {head} does not block an ordering key; it may have been resumed, skipped or discarded"
     )]
     NotBlocked {
         /// The requested id.

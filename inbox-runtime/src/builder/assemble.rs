@@ -6,7 +6,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use inbox_core::__internal::{ConsumerName, Isolation};
-use inbox_core::adapter::{BrokerInfo, Capabilities};
+use inbox_core::adapter::{BrokerInfo, Capabilities, Peer};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -195,6 +195,11 @@ pub(super) fn assemble<Db: InboxDatabase>(
             receivers
                 .iter()
                 .filter_map(|it| Some((it.route.source.clone(), it.source.queue_name()?)))
+                .collect(),
+            receivers
+                .iter()
+                .filter(|it| it.source.capabilities().peer == Peer::Sender)
+                .map(|it| it.route.source.clone())
                 .collect(),
         )
     });

@@ -79,7 +79,9 @@ impl<Db: InboxDatabase> Config<Db> {
             created_at: spec.created_at.map(place),
             not_before: spec.not_before.map(place),
             key: key.filter(|_| has_order || spec.is_stored()).map(place),
-            requires_key: spec.order_by.is_some() && spec.is_stored(),
+            requires_key: spec.order_by.is_some()
+                && !spec.allows_missing_key
+                && (has_order || spec.is_stored()),
             unknown: serde_json::Map::new(),
         }
     }

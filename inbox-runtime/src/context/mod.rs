@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{Mode, Published, StateMap};
 use sqlx::Pool;
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::classifiers::Classifiers;
@@ -22,6 +22,7 @@ pub(crate) use self::exclusive::{Exclusive, Permit};
 pub(crate) use self::rate_limits::{LimitReply, LimitRequest, Queued, RateLimit, RateLimits};
 pub(crate) use self::sessions::{SessionLimits, SessionPurpose, SessionSlot, Sessions};
 pub(crate) use self::tasks::{is_busy, is_outage};
+use self::write_pause::WriteTurn;
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, read, read_consumers, timed_out, with_timeout};
 use crate::db::{
@@ -122,6 +123,10 @@ impl<Db: InboxDatabase> Context<Db> {
             .set_with(AlertKind::CommitsStalled, None, detail);
     }
 
+    pub(crate) fn is_behind_pooler(&self) -> bool {
+        Db::is_behind_pooler(self.session_config.statements())
+    }
+
     /// Reads the records of all consumers, on a connection of its own.
     pub(crate) async fn consumer_records(&self) -> sqlx::Result<Vec<ConsumerRow>> {
         let reading = read_consumers::<Db>(&self.pool, self.session_config.statements());
@@ -196,11 +201,8 @@ impl<Db: InboxDatabase> Context<Db> {
 
     /// On a database with one writer, waits for the turn of a background task. SQLite's own lock is unfair, so a busy
     /// worker would starve it. There is only one [`SessionSlot`], so a task that has it must not call this.
-    pub(crate) async fn write_permit(&self) -> Option<OwnedSemaphorePermit> {
-        match Db::MAX_CONCURRENCY {
-            Some(1) => self.sessions.occupy_slot().await,
-            _ => None,
-        }
+    pub(crate) async fn write_permit(&self) -> Option<WriteTurn> {
+        self.sessions.occupy_slot().await
     }
 
     /// Acquires the [write permit](Self::write_permit) and a connection for low-priority work. The permit blocks the
@@ -208,7 +210,7 @@ impl<Db: InboxDatabase> Context<Db> {
     pub(crate) async fn write_permit_with<T>(
         &self,
         connecting: impl Future<Output = sqlx::Result<T>> + Send,
-    ) -> sqlx::Result<(Option<OwnedSemaphorePermit>, T)> {
+    ) -> sqlx::Result<(Option<WriteTurn>, T)> {
         let permit = self.write_permit().await;
         let limit = if permit.is_some() {
             POOL_WAIT

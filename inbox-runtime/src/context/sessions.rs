@@ -18,11 +18,11 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use sqlx::Pool;
 use sqlx::pool::CloseEvent;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::write_pause::WritePause;
+use super::write_pause::{WritePause, WriteTurn};
 use crate::connection::{RELEASE_AFTER, release_at};
 use crate::db::{InboxDatabase, Session, SessionConfig};
 use crate::task::timeout;
@@ -71,7 +71,7 @@ pub(crate) struct Sessions<Db: InboxDatabase> {
     limits: [Arc<Semaphore>; 3],
     /// Counts the tasks that wait for a slot.
     waiting: TaskTracker,
-    write_pause: Option<WritePause>,
+    write_pause: Option<Arc<WritePause>>,
     /// A task owns them, because sqlx panics if a connection is dropped outside a runtime, as an inbox may be.
     idle: Weak<IdleSessions<Db>>,
     tasks: TaskTracker,
@@ -118,8 +118,9 @@ impl<Db: InboxDatabase> Sessions<Db> {
         for (permit, &limit) in permits.iter_mut().zip(limits) {
             *permit = limit.acquire().await.ok();
         }
-        if let Some(until) = self.write_pause.as_ref().and_then(WritePause::before_write) {
-            tokio::time::sleep_until(until.into()).await;
+        // The storing task has had its pause with its turn.
+        if let Some(pause) = self.write_pause.as_ref().filter(|_| !limits.is_empty()) {
+            pause.before_write(&self.pool).await;
         }
         SessionSlot {
             _permits: permits,
@@ -128,10 +129,13 @@ impl<Db: InboxDatabase> Sessions<Db> {
         }
     }
 
-    /// Keeps one slot from being used. Like a step, the caller passes the messages that wait.
-    pub(super) async fn occupy_slot(&self) -> Option<OwnedSemaphorePermit> {
-        let [.., total] = &self.limits;
-        Arc::clone(total).acquire_owned().await.ok()
+    /// On a database with one writer, keeps the slot from being used. Like a step, the caller passes the messages that
+    /// wait.
+    pub(super) async fn occupy_slot(&self) -> Option<WriteTurn> {
+        let (pause, [.., total]) = (Arc::clone(self.write_pause.as_ref()?), &self.limits);
+        let slot = Arc::clone(total).acquire_owned().await.ok()?;
+        pause.before_write(&self.pool).await;
+        Some(WriteTurn { pause, _slot: slot })
     }
 
     /// Returns `true` if a slot and its session may be kept for another message.

@@ -93,6 +93,13 @@ pub(crate) trait Storage:
     /// The maximum number of concurrent workers, if the database itself limits writers.
     const MAX_CONCURRENCY: Option<usize> = None;
 
+    /// On a database with one writer, returns a number that changes whenever another connection commits.
+    fn commits_of_others(
+        _conn: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<i64>> + Send {
+        ready(Ok(0))
+    }
+
     /// The supported isolation levels.
     const ISOLATION_LEVELS: &'static [Isolation] = &[
         Isolation::ReadCommitted,
@@ -273,6 +280,13 @@ pub(crate) trait Connecting: Dialect {
     /// Like [`roll_back`](Self::roll_back), if only the inbox has used the transaction, so the session needs no checks.
     fn roll_back_own(backend: &mut Backend<Self>) -> impl Future<Output = sqlx::Result<()>> + Send {
         Self::roll_back(backend)
+    }
+
+    /// Like [`roll_back`](Self::roll_back), after a handler. Returns `true` if some of its writes cannot be undone.
+    fn roll_back_handler(
+        backend: &mut Backend<Self>,
+    ) -> impl Future<Output = sqlx::Result<bool>> + Send {
+        async { Self::roll_back(backend).await.and(Ok(false)) }
     }
 
     /// Cancels a running statement, on databases where closing the connection does not. Takes a few seconds at most.

@@ -109,8 +109,9 @@ pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
 pub(crate) use tables::steps::{StepKey, StepLease, StepState, StepWrite};
 pub(crate) use tables::stored::{
-    Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, LeasedRow, NewMessage, Notification,
-    REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredKey, StoredRows, Subscriptions, WaitingMessage,
+    Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, LeasedRow, NewMessage, Nonce,
+    Notification, ParkedRetry, REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredKey, StoredRows,
+    Subscriptions, WaitingMessage,
 };
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::blocking_session::BlockingSession;

@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use inbox_core::adapter::Peer;
+
 use super::dispatcher::Dispatcher;
 use crate::barrier::Records;
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
@@ -93,11 +95,13 @@ impl<Db: InboxDatabase> Dispatcher<Db> {
         self.controls.paused.borrow().contains(consumer)
     }
 
-    /// Waits until a source's pause state is `is_paused`. A source is paused while any of its inline consumers is.
+    /// Waits until a source's pause state is `is_paused`. A source is paused while any of its inline consumers is,
+    /// unless its peer is a sender.
     pub(crate) async fn wait_for_pause_state(&self, route: &Route<Db>, is_paused: bool) {
         let has_that_state = |paused: &BTreeSet<String>| {
             let mut inline = route.handlers().filter(|handler| !handler.spec.is_stored());
-            inline.any(|handler| paused.contains(handler.spec.consumer)) == is_paused
+            let has_paused = inline.any(|handler| paused.contains(handler.spec.consumer));
+            (has_paused && route.capabilities.peer == Peer::Broker) == is_paused
         };
         let _ = self
             .controls

@@ -41,6 +41,20 @@ pub(super) struct Entry<Db: InboxDatabase> {
     _in_flight: InFlightGuard<Identity, Job<Db>>,
 }
 
+impl<Db: InboxDatabase> Entry<Db> {
+    pub(super) const fn new(
+        job: Taken<Job<Db>>,
+        id: MessageId,
+        in_flight: InFlightGuard<Identity, Job<Db>>,
+    ) -> Self {
+        Self {
+            job,
+            id,
+            _in_flight: in_flight,
+        }
+    }
+}
+
 /// Groups a job with those behind it that fit. Returns `None` if the job is revoked, or now waits elsewhere.
 pub(super) fn gather<Db: InboxDatabase>(
     dispatcher: &Dispatcher<Db>,
@@ -108,15 +122,11 @@ fn enter<Db: InboxDatabase>(
 ) -> Option<Entry<Db>> {
     let identity = (subscriber.handler.consumer.clone(), id.clone());
     let (job, guard) = dispatcher.in_flight.enter(identity, job)?;
-    Some(Entry {
-        job,
-        id,
-        _in_flight: guard,
-    })
+    Some(Entry::new(job, id, guard))
 }
 
 impl<Db: InboxDatabase> JobGroup<Db> {
-    fn tenant(&self) -> Option<&str> {
+    pub(super) fn tenant(&self) -> Option<&str> {
         self.entries[0].id.tenant()
     }
 
@@ -170,8 +180,16 @@ impl<Db: InboxDatabase> JobGroup<Db> {
         waits.then(|| self.entries[0].job.receipt.at + linger)
     }
 
-    /// Returns the jobs, which are then no longer in flight.
-    pub(super) fn into_jobs(self) -> SmallVec<Taken<Job<Db>>, 1> {
+    /// Returns the jobs, which are then no longer in flight. Unfinished followers are dropped. The others come first,
+    /// because the end of its head advances a key.
+    pub(super) fn into_jobs(mut self) -> SmallVec<Taken<Job<Db>>, 1> {
+        if self.entries.len() > 1 {
+            self.entries.retain(|it| {
+                !it.job.origin().is_follower() || matches!(it.job.state, JobState::Finished(_))
+            });
+            self.entries
+                .sort_by_key(|it| !it.job.origin().is_follower());
+        }
         self.entries.into_iter().map(|entry| entry.job).collect()
     }
 

@@ -136,6 +136,11 @@ async fn transform_alone<Db: InboxDatabase>(
         .await
     {
         Some(formatted) => enqueue(&dispatcher, &route, received, receipt, formatted),
+        // The shutdown parks it.
+        None if matches!(receipt.origin, Origin::Sender(_)) => {
+            let why = TransformError::not_now("the inbox has stopped");
+            enqueue(&dispatcher, &route, received, receipt, Err(why));
+        }
         None => nack_unrouted(&route, [receipt]).await,
     }
 }

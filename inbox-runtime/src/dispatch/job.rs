@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use inbox_core::MessageId;
-use inbox_core::outbox::AfterDeadLetter;
 
 use super::queue::{Class, Ordered, OrderingKey, WorkerKind};
 use super::receipt::Receipt;
 use super::wait::{DeliveryFacts, Wait};
-use crate::db::{Delay, FailureText, InboxDatabase, LeasedRow, Received, StoredKey};
+use crate::db::{Delay, FailureText, InboxDatabase, LeasedRow, ParkedRetry, Received};
 use crate::observe::Setback;
 use crate::origin::{Origin, Settlement};
 use crate::process::{
-    Cause, Fault, Finished, Invalid, Message, MessageProgress, Order, Outcome, Registered, Retry,
+    Cause, Fault, Finished, Invalid, MAX_WAIT, Message, MessageProgress, Order, Outcome, Retry,
 };
 use crate::routing::{Route, Target};
 
@@ -33,7 +32,7 @@ pub(crate) struct Job<Db: InboxDatabase> {
     is_wait_requested: bool,
     /// Belongs to [`breaker`](super::breaker).
     pub(super) is_probe: bool,
-    /// Set if parking failed. The next pass parks the message instead of running its handler too early.
+    /// The time of the next attempt, for a message that has yet to be parked. Its handler must not run too early.
     pub(super) park_until: Option<Instant>,
 }
 
@@ -48,42 +47,6 @@ pub(crate) enum JobState {
     Deferred(Wait),
     /// The database has taken responsibility for the message, so it is acked.
     Finished(Finished),
-}
-
-/// Returns what a new job does about its ordering `key`.
-fn first_order<Db: InboxDatabase>(
-    route: &Route<Db>,
-    origin: &Origin,
-    target: &Target<Db>,
-    key: Option<&str>,
-) -> Order {
-    let Some(row) = origin.row() else {
-        let is_inline = target
-            .id()
-            .and(target.handler())
-            .is_some_and(|it| !it.spec.is_stored());
-        let key = key.filter(|_| is_inline && route.has_order());
-        return key.map_or(Order::Free, |key| Order::Keeps(StoredKey::new(key)));
-    };
-    let asks_to_block = |handler: &Arc<Registered<Db>>| {
-        let spec = &handler.spec;
-        spec.consumer == row.consumer
-            && spec.order_by.is_some()
-            && spec.after_dead_letter == AfterDeadLetter::Block
-    };
-    let blocks = match target {
-        _ if !row.kind.may_block_key() => false,
-        Target::Absent(_) => false,
-        Target::Handler { subscriber, .. } | Target::Unidentified(subscriber, _) => {
-            asks_to_block(&subscriber.handler)
-        }
-        Target::Unrouted(why) => {
-            !matches!(**why, Invalid::UnreadableRow(_)) && route.handlers().any(asks_to_block)
-        }
-    };
-    row.kind
-        .ordering_key()
-        .map_or(Order::Free, |_| Order::Head { blocks })
 }
 
 impl<Db: InboxDatabase> Job<Db> {
@@ -110,13 +73,17 @@ impl<Db: InboxDatabase> Job<Db> {
                 .subscriber()
                 .and_then(|it| route.ordering_key(received.envelope(), target.id(), it)),
         };
-        let ordering_key = key.as_deref().map(OrderingKey::of);
+        let hashed_key = key.as_deref().map(OrderingKey::of);
+        // The database orders such rows. Deliveries of their key must not wait for them in the queue, but find them.
+        let has_ordered_row = origin
+            .row()
+            .is_some_and(|row| row.kind.ordering_key().is_some());
         let mut progress = MessageProgress::default();
-        progress.order = first_order(&route, origin, &target, key.as_deref());
+        progress.order = route.first_order(received.envelope(), origin, &target, key.as_deref());
         progress.failing_since = origin.waited().and_then(|waited| at.checked_sub(waited));
         let counters = target.handler().map_or(&route.unrouted, |it| &it.counters);
         let (key, is_from_broker) = (
-            ordering_key.map(|it| it.0),
+            hashed_key.map(|it| it.0),
             matches!(origin, Origin::Broker(_)),
         );
         let tracked = counters
@@ -125,7 +92,7 @@ impl<Db: InboxDatabase> Job<Db> {
         progress.tracked = Some(tracked);
         Self {
             state: JobState::Ready,
-            ordering_key,
+            ordering_key: hashed_key.filter(|_| !has_ordered_row),
             group_limit: runs_alone.then_some(1),
             is_retry,
             is_wait_requested: false,
@@ -167,13 +134,14 @@ impl<Db: InboxDatabase> Job<Db> {
         self.origin().row()
     }
 
-    /// Records that a worker, or the task that stores messages, has picked up the job. Returns `false` if it is revoked.
+    /// Records that a worker, or the task that stores messages, has picked up the job. Returns `false` if it is revoked,
+    /// or a follower, which never runs without its head.
     pub(crate) fn start(&self) -> bool {
         // This comes first, because a lease can be shed until it is started.
         if let Origin::Row(lease) = self.origin() {
             lease.start();
         }
-        !self.origin().is_revoked()
+        !self.origin().is_revoked() && !self.origin().is_follower()
     }
 
     /// Returns when the message began to wait. A broker's may have failed in an earlier delivery.
@@ -190,6 +158,21 @@ impl<Db: InboxDatabase> Job<Db> {
             time,
             is_requested: self.is_wait_requested,
         }
+    }
+
+    /// Sends a job that keeps its ordering key to be parked with that key, and with the jobs behind it.
+    pub(super) fn park_in_order(&mut self, delay: Duration) {
+        self.park_until = Instant::now().checked_add(delay);
+        self.progress.order.park(usize::MAX);
+    }
+
+    /// Describes the wait of a job that is [parked in order](Self::park_in_order) after a try.
+    pub(crate) fn parked_retry(&self) -> Option<ParkedRetry<'_>> {
+        Some(ParkedRetry {
+            delay: self.delay(self.park_until?.saturating_duration_since(Instant::now())),
+            age: self.since().elapsed(),
+            error: self.progress.last_error.as_ref(),
+        })
     }
 
     /// Returns the settlement of a finished job.
@@ -225,12 +208,12 @@ impl<Db: InboxDatabase> Job<Db> {
     }
 
     /// Returns `true` if the job is not in the database yet, and is for a stored handler or an absent consumer, or is
-    /// parked behind other rows.
+    /// parked with its ordering key. One that lacks its key goes the same way, to be dead-lettered.
     pub(super) fn is_to_be_stored(&self) -> bool {
         let is_stored = self.target.handler().is_some_and(|it| it.spec.is_stored());
         (is_stored && self.is_new())
             || matches!(self.target, Target::Absent(_))
-            || matches!(self.progress.order, Order::Parks { .. })
+            || matches!(self.progress.order, Order::Parks { .. } | Order::Missing)
     }
 
     /// Returns `true` if an inline handler of its consumer may have an earlier delivery of its key in the queue.
@@ -309,16 +292,21 @@ impl<Db: InboxDatabase> Job<Db> {
         let delay = match cause {
             Cause::Requeue => return,
             Cause::Regroup(limit) => return self.group_limit = Some(limit),
-            Cause::Behind(followers) => return self.progress.order.park(followers),
-            Cause::Draining if self.facts().is_out_of_time(&self.route.capabilities) => {
+            Cause::Behind(_) | Cause::Draining if self.has_waited_too_long() => {
                 return self.progress.order.park(usize::MAX);
             }
+            Cause::Behind(followers) => return self.progress.order.park(followers),
             _ => self.progress.next_delay(retry),
         };
         let until = Instant::now() + delay;
         self.state = JobState::Waiting { until, cause };
         self.group_limit = Some(1);
         self.is_retry = true;
+    }
+
+    fn has_waited_too_long(&self) -> bool {
+        let facts = self.facts();
+        facts.age >= MAX_WAIT || facts.is_out_of_time(&self.route.capabilities)
     }
 
     /// Returns how long a finished job may wait for its ack. Even a late one gets a chance, or it would never finish.

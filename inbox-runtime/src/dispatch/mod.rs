@@ -10,18 +10,20 @@
 //! to `stored/store.rs`.
 //!
 //! `wait.rs` decides where a retry waits, and `order.rs` keeps later messages from overtaking it. `breaker/` adds
-//! the circuit breaker.
+//! the circuit breaker. `followers.rs` adds rows to a group, and `senders.rs` parks the requests that cannot run now.
 
 mod breaker;
 mod controls;
 mod dispatcher;
 mod due;
+mod followers;
 mod gather;
 mod intake;
 mod job;
 mod order;
 mod queue;
 mod receipt;
+mod senders;
 mod settle;
 mod wait;
 mod worker;
@@ -33,5 +35,5 @@ pub(crate) use intake::Intake;
 pub(crate) use job::{Job, JobState};
 pub(crate) use order::start;
 pub(crate) use queue::{Queue, Taken};
-pub(crate) use settle::{Settler, nack};
+pub(crate) use settle::{Settler, give_back};
 pub(crate) use worker::run_worker;

@@ -16,6 +16,7 @@ use super::job::{Job, JobState};
 use super::order;
 use super::queue::Taken;
 use super::receipt::Receipt;
+use super::senders::park_request;
 use super::wait::{Wait, must_park, wait_for};
 use crate::barrier::Records;
 use crate::context::{Context, SessionPurpose};
@@ -31,6 +32,9 @@ use crate::routing::Route;
 
 /// How long a worker waits for the broker to confirm an ack or a nack.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// How long a request waits in memory after it could not be parked.
+const PARKING_DELAY: Duration = Duration::from_secs(1);
 
 /// A connection, and the means to settle the jobs that have run on it.
 pub(crate) struct Settler<'d, Db: InboxDatabase> {
@@ -56,8 +60,8 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         } = self.dispatcher;
         let (mut requeued, mut nacked) = (Vec::new(), Vec::new());
         let max_in_memory = cx.settings.retry.max_delay_in_memory;
-        for job in jobs {
-            let wait = match job.state {
+        for mut job in jobs {
+            let mut wait = match job.state {
                 JobState::Finished(_) => {
                     self.finished.push(job.release());
                     continue;
@@ -78,6 +82,18 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
                     continue;
                 }
             };
+            if matches!((wait, job.origin()), (Wait::Source(_), Origin::Sender(_))) {
+                if park_request(self.dispatcher, &mut self.conn, &mut job)
+                    .boxed()
+                    .await
+                {
+                    self.finished.push(job.release());
+                    continue;
+                }
+                if !cx.stop.is_cancelled() {
+                    wait = Wait::Memory(PARKING_DELAY);
+                }
+            }
             let job = order::leave(job, wait);
             match wait {
                 Wait::Source(delay) => nacked.push((job.release(), delay)),
@@ -134,6 +150,8 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
             self.dispatcher.due.scheduled.notify_one();
         }
         match self.parking_delay(job, outcome) {
+            // The keys that fail together then share a transaction, and the consumer's order lock.
+            Some(delay) if job.progress.order.kept_key().is_some() => job.park_in_order(delay),
             Some(delay) => self.park(job, id, delay).boxed().await,
             None => job.record(Some(id), outcome),
         }
@@ -161,7 +179,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         job.record(Some(id), outcome);
     }
 
-    /// Dead-letters, rejects or parks a message that cannot be given to a handler, and settles it.
+    /// Dead-letters or parks a message that cannot be given to a handler, and settles it.
     pub(crate) async fn settle_invalid(&mut self, mut job: Taken<Job<Db>>, invalid: Invalid) {
         let breakers = &self.dispatcher.breakers;
         let mut outcome = match self.leave_to_others(&job, &invalid).await {
@@ -189,18 +207,6 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
 
     async fn finish_invalid(&mut self, job: &mut Job<Db>, invalid: &Invalid) -> Outcome {
         let text = job.explain(invalid);
-        if let (Origin::Sender(request), Invalid::NoId(problem)) = (job.origin(), invalid) {
-            // Nobody may read the sender's response, so the problem is also logged.
-            log_limited!(
-                warn,
-                &job.route.source,
-                source = job.route.source,
-                problem = text.masked(),
-                "a message was rejected"
-            );
-            request.settle.reject(&request.token, problem.to_string());
-            return Err(Retry::REJECTED);
-        }
         job.progress.last_error = Some(text.clone());
         let Dispatcher { cx, breakers, .. } = self.dispatcher;
         let delay = match invalid {
@@ -257,8 +263,35 @@ async fn ack<Db: InboxDatabase>(cx: &Context<Db>, jobs: &mut Vec<Job<Db>>) {
     send_all(closed).await;
 }
 
+/// Ends the jobs that a shutdown finds unstarted. Returns how many of them were nacked.
+pub(crate) async fn give_back<Db: InboxDatabase>(
+    dispatcher: &Dispatcher<Db>,
+    mut jobs: Vec<Job<Db>>,
+) -> usize {
+    let requests =
+        Vec::from_iter(jobs.extract_if(.., |it| matches!(it.origin(), Origin::Sender(_))));
+    let (cx, nacked) = (&dispatcher.cx, nack(jobs, None).await);
+    // That task has stopped, and its connection does not wait for the handlers that are still running.
+    let mut settler = Settler::new(dispatcher, SessionPurpose::Storing);
+    let mut refused = Vec::new();
+    for mut job in requests {
+        let has_given_up =
+            !refused.is_empty() && (cx.abort.is_cancelled() || cx.monitor.database().is_down());
+        let turn = cx.write_permit().await;
+        let is_parked =
+            !has_given_up && park_request(dispatcher, &mut settler.conn, &mut job).await;
+        settler.conn.release();
+        drop(turn);
+        match is_parked {
+            true => settler.settle([Taken::new(job)]).await,
+            false => refused.push(job),
+        }
+    }
+    nacked + nack(refused, None).await
+}
+
 /// Asks the sources to deliver these messages again. Returns the number of jobs.
-pub(crate) async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Duration>) -> usize {
+async fn nack<Db: InboxDatabase>(jobs: Vec<Job<Db>>, delay: Option<Duration>) -> usize {
     let count = jobs.len();
     let closed = jobs.into_iter().filter_map(|job| {
         let delay = delay.map(|time| job.delay(time));

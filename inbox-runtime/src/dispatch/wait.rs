@@ -58,7 +58,7 @@ pub(super) fn wait_for(
     delivery: DeliveryFacts,
     max_in_memory: Duration,
 ) -> Wait {
-    if matches!(cause, Cause::Aborted | Cause::Rejected) {
+    if cause == Cause::Aborted {
         return Wait::Source(None);
     }
     if fits_source(cause, delay, source, delivery) && !delivery.has_pending_writes {
@@ -139,7 +139,7 @@ impl DeliveryFacts {
 
 #[cfg(test)]
 mod tests {
-    use Cause::{Aborted, InProgressElsewhere, Postponed, Rejected, UnknownCommit};
+    use Cause::{Aborted, InProgressElsewhere, Postponed, UnknownCommit};
     use Fault::{Conflict, Connection, Deploy, Hook, NotReady, Outage, OwnStatement};
 
     use super::*;
@@ -204,7 +204,6 @@ mod tests {
             (Postponed(Outage),     1,   sender,    first,      memory(1)),
             (fault(OwnStatement),   3,   sender,    first,      memory(3)),
             (InProgressElsewhere,   1,   sender,    first,      memory(1)),
-            (Rejected,              1,   sender,    first,      nacked),
         ];
         for (cause, delay, from, delivery, expected) in table {
             let is_parked = must_park(cause, secs(delay), from, delivery, max_in_memory);

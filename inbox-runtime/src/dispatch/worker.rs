@@ -63,7 +63,13 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         // If the consumer is paused, its source closes or its breaker opens while the group waits, `gather` must decide
         // again.
         let (dispatcher, must_run) = (self.dispatcher, first.job.has_pending_writes());
-        let guard = dispatcher.breakers.guard(&first.job);
+        let mut guard = dispatcher.breakers.guard(&first.job);
+        if first.job.is_probe {
+            guard = guard
+                .unless_in_the_way(&mut settler.conn, &first.job)
+                .boxed()
+                .await;
+        }
         let route = Arc::clone(&first.job.route);
         let is_stopped =
             || route.closed.is_cancelled() || dispatcher.is_paused(handler.spec.consumer);
@@ -78,9 +84,12 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         let permit = group.permit.take();
         let messages = Group::new(handler, messages, group.is_fresh, permit, may_start);
         let excuse = &|action| guard.excuse(action);
-        let outcomes = process(&mut settler.conn, messages, lookahead, excuse).await;
+        let mut outcomes = process(&mut settler.conn, messages, lookahead, excuse).await;
+        group.stop_before_lone_follower(&mut outcomes);
         for (entry, outcome) in group.entries.iter_mut().zip(outcomes) {
-            settler.record(&mut entry.job, &entry.id, outcome).await;
+            if outcome.is_ok() || !entry.job.origin().is_follower() {
+                settler.record(&mut entry.job, &entry.id, outcome).await;
+            }
         }
     }
 
@@ -91,7 +100,16 @@ impl<Db: InboxDatabase> Worker<'_, Db> {
         }
         loop {
             let job = self.take_job().await?;
-            match gather(self.dispatcher, self.number, job) {
+            let mut work = gather(self.dispatcher, self.number, job);
+            if let Some(Work::Group(group)) = &mut work
+                && group.room_for_followers() > 0
+            {
+                group
+                    .add_followers(self.dispatcher, &mut self.settler.conn)
+                    .boxed()
+                    .await;
+            }
+            match work {
                 Some(Work::Group(mut group)) if group.lingers_until().is_some() => {
                     group.linger(self.dispatcher, self.number).await;
                     let consumer = group.subscriber.handler.spec.consumer;
@@ -145,7 +163,7 @@ impl<Db: InboxDatabase> Lookahead for NextGroup<'_, Db> {
             }
         };
         let spec = &next.subscriber.handler.spec;
-        if next.is_fresh && next.lingers_until().is_none() {
+        if next.is_fresh && next.lingers_until().is_none() && next.room_for_followers() == 0 {
             next.permit = cx.exclusive_among(spec.mode).try_shared();
         }
         if next.permit.is_none() {

@@ -19,7 +19,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::settlement::Settlement;
 use super::window::Window;
-use crate::db::{Lease, LeasedRow};
+use crate::db::{Lease, LeasedRow, Nonce};
 
 /// While the workers are busy, the ends of leases wait this long so that they can be written together.
 const GATHER: Duration = Duration::from_millis(20);
@@ -33,12 +33,29 @@ pub(crate) struct LeaseGuard {
     leases: Arc<Leases>,
     number: u64,
     row: Arc<LeasedRow>,
+    /// If this is set, `number` is that of the head.
+    pub(super) is_follower: bool,
     _counted: TaskTrackerToken,
 }
 
 impl LeaseGuard {
     pub(crate) fn row(&self) -> &LeasedRow {
         &self.row
+    }
+
+    pub(crate) fn nonce_of_followers(&self) -> Nonce {
+        self.leases.nonce_of_followers
+    }
+
+    /// Returns the guard of a row that waits behind this one. It is neither renewed nor released.
+    pub(crate) fn follower(&self, row: LeasedRow) -> Self {
+        Self {
+            leases: Arc::clone(&self.leases),
+            number: self.number,
+            row: Arc::new(row),
+            is_follower: true,
+            _counted: self.leases.guards.token(),
+        }
     }
 
     /// Records that a task has picked up the message, so that it is not [shed](Leases::shed).
@@ -63,6 +80,13 @@ impl LeaseGuard {
     /// Passes the end of the lease to the leaser.
     pub(super) fn end(self, end: Settlement) {
         let (mut state, now) = (self.leases.state.lock(), Instant::now());
+        if self.is_follower {
+            // The end of its head comes next, and wakes the leaser.
+            if end == Settlement::Finish {
+                state.ended.push((Arc::clone(&self.row), end));
+            }
+            return;
+        }
         let Some(entry) = state.remove(self.number) else {
             return;
         };
@@ -87,7 +111,7 @@ impl LeaseGuard {
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        if self.leases.state.lock().remove(self.number).is_some() {
+        if !self.is_follower && self.leases.state.lock().remove(self.number).is_some() {
             self.leases.wake_leaser.notify_one();
         }
     }
@@ -96,6 +120,7 @@ impl Drop for LeaseGuard {
 pub(crate) struct Leases {
     state: Mutex<State>,
     wake_leaser: Arc<Notify>,
+    nonce_of_followers: Nonce,
     /// Counts the guards, including those of leases that were shed.
     guards: TaskTracker,
 }
@@ -148,6 +173,7 @@ impl Leases {
         Arc::new(Self {
             state: Mutex::new(state),
             wake_leaser,
+            nonce_of_followers: Nonce::new(),
             guards: TaskTracker::new(),
         })
     }
@@ -174,6 +200,7 @@ impl Leases {
             leases: Arc::clone(self),
             number: state.last_number,
             row,
+            is_follower: false,
             _counted: self.guards.token(),
         }
     }

@@ -99,6 +99,11 @@ impl Origin {
         }
     }
 
+    /// Returns `true` for a waiting row that runs under the lease of its key's head.
+    pub(crate) const fn is_follower(&self) -> bool {
+        matches!(self, Self::Row(lease) if lease.is_follower)
+    }
+
     /// Returns the number of earlier deliveries, or zero if the source does not count them.
     pub(crate) fn earlier_deliveries(&self) -> u32 {
         self.unacked().map_or(0, |it| it.earlier_deliveries)

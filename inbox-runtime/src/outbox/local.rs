@@ -231,6 +231,7 @@ impl<'a> Local<'a> {
             ordering_key: self.key.as_ref(),
             not_before: None,
             is_parked: false,
+            retry: None,
         }
     }
 

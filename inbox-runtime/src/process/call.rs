@@ -71,7 +71,7 @@ pub(super) fn interpret<Db: InboxDatabase>(
     };
     Err(match ended {
         Ok(_) | Err(Interrupted::Panicked(_) | Interrupted::TimedOut)
-            if cx.settings.behind_pooler && session.was_ended_by_driver() =>
+            if cx.is_behind_pooler() && session.was_ended_by_driver() =>
         {
             Unhandled::Failed(Failure::escaped(
                 "return the first error of a nested `begin`, because sqlx sends ROLLBACK after several",

@@ -132,6 +132,13 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         }
     }
 
+    /// Lets the next transaction begin even after the shutdown has begun.
+    pub(crate) async fn connect_despite_shutdown(&mut self) -> Result<(), Retry> {
+        let session = self.session_despite_shutdown().await?;
+        self.keep(session);
+        Ok(())
+    }
+
     /// Takes a session, and tries only once to open one.
     pub(super) async fn try_session(&mut self) -> Result<Session<Db>, Retry> {
         self.try_session_for(self.purpose).await
@@ -186,7 +193,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
     /// Returns `true` if the next transaction may begin as soon as the current one ends.
     pub(super) fn may_claim_ahead(&self) -> bool {
         // Others are waiting for a pooler's session, and for the lock of a database with one writer.
-        let is_shared = self.cx.settings.behind_pooler || Db::MAX_CONCURRENCY == Some(1);
+        let is_shared = self.cx.is_behind_pooler() || Db::MAX_CONCURRENCY == Some(1);
         let may_keep = |slot| self.cx.sessions.may_keep(slot);
         !is_shared && self.slot.as_ref().is_some_and(may_keep) && !self.cx.stop.is_cancelled()
     }
@@ -273,21 +280,25 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         mut session: Session<Db>,
         failure: &mut Failure,
     ) {
+        let limit = match failure.cause {
+            // After a missing `bind` on MySQL, sqlx waits forever for the result of a statement that it never sent.
+            Some(ErrorClass::Stale) => Duration::from_secs(1),
+            _ => STATEMENT_LIMIT,
+        };
+        match with_timeout(limit, "ROLLBACK", session.roll_back_handler()).await {
+            Ok(false) => {}
+            Ok(true) => *failure = Failure::not_rolled_back(&failure.text),
+            Err(_) => return,
+        }
         match (failure.kind, failure.cause) {
             // A panic can interrupt anything. After an outage, the connection may lead to a server that was replaced.
             (FailureKind::Bug | FailureKind::Escaped, _)
-            | (_, Some(ErrorClass::Outage | ErrorClass::Connection)) => {
-                let _ = with_timeout(STATEMENT_LIMIT, "ROLLBACK", session.roll_back()).await;
-            }
-            // After a missing `bind` on MySQL, sqlx waits forever for the result of a statement that it never sent.
-            (_, Some(ErrorClass::Stale)) => {
-                let _ = with_timeout(Duration::from_secs(1), "ROLLBACK", session.roll_back()).await;
-            }
+            | (_, Some(ErrorClass::Outage | ErrorClass::Connection | ErrorClass::Stale)) => {}
             (_, Some(ErrorClass::Schema)) => {
                 failure.is_lasting = session.has_met_schema_error();
                 self.roll_back_after_schema_error(session).await;
             }
-            _ => self.roll_back(session).await,
+            _ => self.keep(session),
         }
     }
 

@@ -42,7 +42,6 @@ pub(super) fn of_outcome(outcome: Outcome) -> Option<&'static str> {
         | Err(Cause::InProgressElsewhere | Cause::Requeue | Cause::Regroup(_))
         | Err(Cause::Behind(_) | Cause::Draining | Cause::Postponed(Fault::NotReady)) => None,
         Err(Cause::Failed { .. } | Cause::Postponed(Fault::Deploy)) => Some("handler"),
-        Err(Cause::Rejected) => Some("rejected"),
         Err(Cause::Fault(Fault::Conflict)) => Some("conflict"),
         Err(Cause::Aborted) => Some("shutdown"),
         Err(Cause::Fault(_) | Cause::Postponed(_) | Cause::UnknownCommit) => Some("database"),

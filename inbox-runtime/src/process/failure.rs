@@ -166,6 +166,18 @@ impl Failure {
         }
     }
 
+    /// Describes a handler that has failed with `text` after writing to a table without transactions.
+    pub(super) fn not_rolled_back(text: &FailureText) -> Self {
+        Self {
+            kind: FailureKind::Escaped,
+            ..Self::of_handler(format_args!(
+                "the handler failed after writing to a table that cannot be rolled back, such as a MyISAM or MEMORY \
+                 table; review those writes, and convert the table to InnoDB. {}",
+                text.as_str()
+            ))
+        }
+    }
+
     /// Names the steps that failed or were still running. A rejection keeps the text that its author gave it.
     pub(super) fn in_steps(mut self, steps: &[String]) -> Self {
         let place = match steps {

@@ -119,7 +119,6 @@ impl Message<'_> {
             }
             Err(Cause::InProgressElsewhere) => ("undecided", Some(Event::InProgressElsewhere)),
             Err(Cause::UnknownCommit) => ("undecided", Some(Event::UnknownCommit)),
-            Err(Cause::Rejected) => ("rejected", None),
             Err(Cause::Aborted | Cause::Requeue | Cause::Regroup(_)) => return,
             Err(Cause::Behind(_) | Cause::Draining) => return,
         };

@@ -16,15 +16,17 @@
 //! While the key's head has failed, that is, waits for a retry or an operator, all later messages are parked, so that
 //! they take no place at the broker. Once the rows are running, only one message is parked for every two that finish,
 //! and the others wait in memory. Otherwise a busy key would gain rows faster than it loses them, and would never run
-//! inline again.
+//! inline again. They wait there only for [`MAX_WAIT`], because they fill the prefetch.
+//!
+//! A dead letter gets a row too. If it blocks its key, that row is a head that has failed.
 
 use std::time::{Duration, Instant};
 
 use super::outcome::{Cause, Retry};
-use crate::db::{Head, StoredKey};
+use crate::db::StoredKey;
 
-/// How long a message waits in memory for rows that no process takes. It waits for a slow row as it would inline.
-const MAX_IDLE: Duration = Duration::from_secs(3);
+/// The age at which a delivery stops waiting in memory for the rows of its key, whatever they are doing.
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// The limits of the time between two looks at the rows.
 const MIN_DELAY: Duration = Duration::from_millis(20);
@@ -38,6 +40,8 @@ pub(crate) enum Order {
     /// It has no key, or its key needs nothing from this message.
     #[default]
     Free,
+    /// An inline delivery that lacks the key of its handler's `order_by`. It is dead-lettered like a stored one.
+    Missing,
     /// An inline delivery, whose claim looks for rows of its key. If it is parked, it becomes one of them.
     Keeps(StoredKey),
     /// Its claim has found rows that are running, and it waits for them in memory.
@@ -54,8 +58,6 @@ pub(crate) enum Order {
 pub(crate) struct RowsAhead {
     ids: Vec<i64>,
     since: Instant,
-    /// When a process was last seen to have the key's head.
-    leased_at: Instant,
 }
 
 impl Order {
@@ -63,7 +65,7 @@ impl Order {
     pub(crate) const fn kept_key(&self) -> Option<&StoredKey> {
         match self {
             Self::Keeps(key) | Self::Drains(key, _) | Self::Parks { key, .. } => Some(key),
-            Self::Free | Self::Head { .. } | Self::Left => None,
+            Self::Free | Self::Missing | Self::Head { .. } | Self::Left => None,
         }
     }
 
@@ -74,34 +76,28 @@ impl Order {
         }
     }
 
-    /// Decides how an inline delivery waits for the `unfinished` rows of its key, whose `head` has not failed.
-    pub(super) fn wait_for(&mut self, head: Head, unfinished: Vec<i64>) -> Retry {
+    /// Decides how an inline delivery waits for the `unfinished` rows of its key, whose head has not failed.
+    pub(super) fn wait_for(&mut self, unfinished: Vec<i64>) -> Retry {
         let (first, now) = (unfinished.first().copied(), Instant::now());
         if let (Self::Keeps(key), Some(_)) = (&self, first) {
             let ahead = RowsAhead {
                 ids: unfinished,
                 since: now,
-                leased_at: now,
             };
             *self = Self::Drains(key.clone(), ahead);
         }
         let (Self::Drains(_, ahead), Some(first)) = (self, first) else {
             return Retry::REQUEUE;
         };
-        if head == Head::Leased {
-            ahead.leased_at = now;
-        }
         let finished = ahead.ids.iter().take_while(|id| **id != first).count();
-        decide(finished, now - ahead.since, now - ahead.leased_at)
+        decide(finished, now - ahead.since)
     }
 }
 
-/// Decides about a message that has `waited` in memory while this many rows have `finished`. No row has been seen
-/// running for the time `idle`.
-fn decide(finished: usize, waited: Duration, idle: Duration) -> Retry {
+/// Decides about a message that has `waited` in memory while this many rows have `finished`.
+fn decide(finished: usize, waited: Duration) -> Retry {
     match (finished / 2).checked_sub(1) {
         Some(followers) => Retry::new(Cause::Behind(followers)),
-        None if idle >= MAX_IDLE => Retry::BEHIND,
         None => Retry::new(Cause::Draining).after(waited.clamp(MIN_DELAY, MAX_DELAY)),
     }
 }
@@ -112,17 +108,15 @@ mod tests {
 
     #[test]
     #[rustfmt::skip]
-    fn one_message_is_parked_for_two_rows_that_finish_unless_no_process_takes_them() {
+    fn one_message_is_parked_for_two_rows_that_finish() {
         let draining = |delay| Retry::new(Cause::Draining).after(delay);
-        let (zero, long) = (Duration::ZERO, MAX_IDLE * 10);
-        for (finished, waited, idle, expected) in [
-            (0,  zero,      zero,     draining(MIN_DELAY)),
-            (1,  long,      zero,     draining(MAX_DELAY)),
-            (1,  long,      MAX_IDLE, Retry::BEHIND),
-            (2,  long,      MAX_IDLE, Retry::new(Cause::Behind(0))),
-            (21, MIN_DELAY, zero,     Retry::new(Cause::Behind(9))),
+        for (finished, waited, expected) in [
+            (0,  Duration::ZERO, draining(MIN_DELAY)),
+            (1,  MAX_WAIT,       draining(MAX_DELAY)),
+            (2,  MAX_WAIT,       Retry::new(Cause::Behind(0))),
+            (21, MIN_DELAY,      Retry::new(Cause::Behind(9))),
         ] {
-            assert_eq!(decide(finished, waited, idle), expected, "{finished}, {waited:?}, {idle:?}");
+            assert_eq!(decide(finished, waited), expected, "{finished}, {waited:?}");
         }
     }
 }

@@ -42,8 +42,6 @@ pub(crate) enum Cause {
     InProgressElsewhere,
     /// COMMIT was not confirmed. The next claim shows whether it succeeded.
     UnknownCommit,
-    /// The message is invalid, and its sender is told so. Nothing is stored.
-    Rejected,
     /// The shutdown dropped the handler.
     Aborted,
     /// The message did not run, and can run immediately.
@@ -89,7 +87,6 @@ impl Retry {
     pub(crate) const INFRASTRUCTURE: Self = Self::new(Cause::Fault(Fault::OwnStatement));
     pub(crate) const IN_PROGRESS_ELSEWHERE: Self = Self::new(Cause::InProgressElsewhere);
     pub(crate) const UNKNOWN_COMMIT: Self = Self::new(Cause::UnknownCommit);
-    pub(crate) const REJECTED: Self = Self::new(Cause::Rejected);
     pub(crate) const ABORTED: Self = Self::new(Cause::Aborted);
 
     pub(crate) const fn new(cause: Cause) -> Self {

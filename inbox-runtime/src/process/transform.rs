@@ -51,7 +51,7 @@ impl From<Failure> for TransformError {
 }
 
 impl TransformError {
-    fn not_now(why: impl Into<String>) -> Self {
+    pub(crate) fn not_now(why: impl Into<String>) -> Self {
         Self::NotNow {
             why: why.into(),
             delay: None,

@@ -17,4 +17,4 @@ pub(crate) use id_rules::FINGERPRINT_DIGITS;
 pub(crate) use namespace::recorded_namespace;
 pub(crate) use owners::{foreign_consumers, other_tables};
 pub(crate) use relay::{check_broker, record_broker};
-pub(crate) use risks::{DatabaseRisks, is_new_installation};
+pub(crate) use risks::{DatabaseRisks, is_new_installation, recheck_interval, report_risks};

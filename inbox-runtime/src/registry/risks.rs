@@ -12,9 +12,15 @@ use crate::connection::{STATEMENT_LIMIT, not_inspected, read, startup_error, wit
 use crate::context::Context;
 use crate::db::{ConsumerRows, Finding, InboxDatabase, RelayRow, RelayRows, Severity};
 use crate::observe::{AlertDetail, AlertKind, Alerts};
+use crate::settings::Settings;
 
-/// How often a process that has the database's alert looks whether its cause is gone.
-const RECHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// Returns the time between the checks of a server while the inbox runs. It is two minutes by default.
+pub(crate) fn recheck_interval(settings: &Settings) -> Duration {
+    settings
+        .poll_interval
+        .saturating_mul(120)
+        .min(Duration::from_mins(5))
+}
 
 /// Returns `true` if no consumer and no relay is on record. The error is a startup problem.
 pub(crate) async fn is_new_installation<Db: InboxDatabase>(
@@ -38,7 +44,7 @@ pub(crate) async fn is_new_installation<Db: InboxDatabase>(
 }
 
 /// Raises the alert of a subject, or clears it if there are no `risks`. Each of those ends with its remedy.
-pub(super) fn report_risks(alerts: &Alerts, server: &str, risks: &[String]) {
+pub(crate) fn report_risks(alerts: &Alerts, server: &str, risks: &[String]) {
     let detail = (!risks.is_empty()).then(|| {
         AlertDetail::new(format!("the setup of {server} is unsafe")).cause(risks.join(". Also, "))
     });
@@ -103,14 +109,14 @@ impl DatabaseRisks {
         Ok(risks_among(findings))
     }
 
-    /// Keeps the alert from the startup up to date, until its cause is gone or the inbox stops.
+    /// Keeps the alert up to date until the inbox stops.
     pub(crate) async fn watch<Db: InboxDatabase>(self, cx: Arc<Context<Db>>) {
-        let (alerts, statements) = (cx.monitor.alerts(), cx.session_config.statements());
+        let alerts = cx.monitor.alerts();
         let watching = async {
-            while alerts.is_raised(AlertKind::UnsafeSetup) {
-                tokio::time::sleep(RECHECK_INTERVAL).await;
+            loop {
+                tokio::time::sleep(recheck_interval(&cx.settings)).await;
                 // A check that fails has not passed, so the alert stays.
-                if let Ok(findings) = self.find(&cx.pool, statements).await {
+                if let Ok(findings) = self.find(&cx.pool, cx.session_config.statements()).await {
                     Self::report(alerts, &risks_among(findings));
                 }
             }

@@ -39,6 +39,8 @@ pub(crate) struct ProcessReport {
     pub(crate) rejected: Vec<RejectedRequests>,
     /// The subscriptions of inline handlers.
     pub(crate) inline: BTreeSet<Subscription>,
+    /// The sources that stay open during a pause, because their peer is a sender.
+    pub(crate) senders: BTreeSet<String>,
     /// The waiting messages that the process takes.
     pub(crate) leases: Vec<Subscriptions>,
     /// The [queue name](inbox_core::adapter::Source::queue_name) of each source that has one.

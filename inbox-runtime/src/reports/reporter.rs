@@ -2,6 +2,7 @@
 //!
 //! Processing does not depend on it. If it fails or is dropped, statistics are missing, and claims are kept longer.
 
+use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
@@ -66,6 +67,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
         leases: Vec<Subscriptions>,
         builds: Vec<Arc<Builds>>,
         queues: IndexMap<String, String>,
+        senders: BTreeSet<String>,
     ) -> Self {
         let inline = handlers
             .iter()
@@ -89,6 +91,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
                 inline,
                 leases,
                 queues,
+                senders,
                 ..ProcessReport::default()
             },
             handlers,

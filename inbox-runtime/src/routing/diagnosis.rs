@@ -91,9 +91,9 @@ impl<Db: InboxDatabase> Route<Db> {
             let problem = envelope.created_at(from, &id).err();
             problems.extend(problem.map(Invalid::NoCreatedAt));
         }
-        if let Some(by) = spec
-            .order_by
-            .filter(|by| !self.is_local && envelope.text_in(by).is_none())
+        if let Some(by) = self
+            .required_key(envelope, spec)
+            .filter(|by| envelope.text_in(by).is_none())
         {
             problems.push(self.missing_key(envelope, by));
         }
@@ -108,7 +108,8 @@ impl<Db: InboxDatabase> Route<Db> {
             Some(why) => format!("the ordering key `{by}` cannot be read: {why}"),
             None => format!(
                 "the message has no ordering key: `order_by = \"{by}\"` finds no text or integer; correct the \
-                 producer or the option, or replay it to run it outside any order"
+                 producer or the option, or add `missing_key = \"unordered\"` if the key is optional; a replay runs \
+                 outside any order"
             ),
         };
         Invalid::Incomplete(DeadLetterReason::NoOrderingKey, text)

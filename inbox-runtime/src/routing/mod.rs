@@ -3,6 +3,7 @@
 mod absent;
 mod builds;
 mod diagnosis;
+mod order;
 mod route;
 mod target;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once};
 use std::time::{Instant, SystemTime};
 
-use inbox_core::__internal::{HandlerSpec, check_without_tenant, stored_id};
+use inbox_core::__internal::{HandlerSpec, check_without_tenant, is_absent, stored_id};
 use inbox_core::adapter::{Capabilities, Peer};
 use inbox_core::extract::{InvalidTenant, Tenant};
 use inbox_core::{Envelope, MessageId, Place};
@@ -30,7 +30,7 @@ pub(crate) struct Subscriber<Db: InboxDatabase> {
     pub(crate) lane: usize,
     /// Whether it runs on the workers for handlers with steps.
     pub(crate) makes_calls: bool,
-    /// Guards the warning that `order_by` found no key.
+    /// Guards the warning that `order_by` found no key, on an unordered source.
     pub(crate) missing_key_warning: Once,
 }
 
@@ -143,8 +143,9 @@ impl<Db: InboxDatabase> Route<Db> {
             .orders_by_key
             .then_some(&Place::KeyProperty);
         let key = envelope.text_in(spec.order_by.or(by_source)?);
-        // In stored mode, a message without a key is dead-lettered instead.
-        if let (None, Some(by), false) = (&key, spec.order_by, spec.is_stored()) {
+        if let (None, Some(by), false) = (&key, spec.order_by, spec.allows_missing_key)
+            && self.is_unordered_for(spec)
+        {
             subscriber.missing_key_warning.call_once(|| {
                 tracing::warn!(
                     error = self.format.unreadable(envelope, by).map(masked),
@@ -158,6 +159,24 @@ impl<Db: InboxDatabase> Route<Db> {
             None => key,
             tenant => Some(stored_id(&key?, tenant).into_owned().into()),
         }
+    }
+
+    /// Returns `true` if a handler's key only keeps messages from running at the same time.
+    pub(crate) fn is_unordered_for(&self, spec: &HandlerSpec) -> bool {
+        self.is_unordered && !spec.is_stored()
+    }
+
+    /// Returns the place in which a message must have its key. Without one, it is dead-lettered.
+    pub(crate) fn required_key(
+        &self,
+        envelope: &Envelope,
+        spec: &HandlerSpec,
+    ) -> Option<&'static Place> {
+        // A local message without a key runs unordered, as it does when the relay stores it.
+        let by = spec
+            .order_by
+            .filter(|_| !self.is_local && !self.is_unordered_for(spec))?;
+        (!(spec.allows_missing_key && is_absent(envelope, by))).then_some(by)
     }
 
     /// Describes a message from this source.

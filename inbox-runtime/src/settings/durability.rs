@@ -27,7 +27,7 @@ impl Durability {
     /// Relies on the primary's own commit rules, including its synchronous replication.
     ///
     /// Stating this accepts that a failover to an asynchronous replica loses the latest acknowledged messages, as does a
-    /// power failure of a MariaDB server that has a binary log and `sync_binlog = 0`.
+    /// crash of a MariaDB or MySQL server that does not flush each commit.
     ///
     /// # Examples
     ///

@@ -1,5 +1,6 @@
 //! Checks a broker's settings, so that no message is lost or processed twice.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::__internal::HandlerSpec;
@@ -7,6 +8,8 @@ use inbox_core::adapter::{BrokerInfo, Capabilities, ConsumerLimits, Source, Sour
 
 use crate::context::Context;
 use crate::db::{ConsumerRow, InboxDatabase};
+use crate::observe::Subject;
+use crate::registry::{recheck_interval, report_risks};
 use crate::settings::{MAX_RETENTION, MIN_RETENTION};
 use crate::task::timeout;
 use crate::wording::{format_duration, place};
@@ -14,7 +17,8 @@ use crate::wording::{format_duration, place};
 /// How much longer than the redelivery window a claim is kept, to allow for clock skew and messages in transit.
 pub(super) const RETENTION_MARGIN: Duration = Duration::from_secs(60 * 60);
 
-/// These checks run in `build()` and whenever the source opens, because a broker may start late or be reconfigured.
+/// These checks run in `build()`, when the source opens and while it is open, because a broker may start late or be
+/// reconfigured.
 #[derive(Debug, Clone)]
 pub(crate) struct SourceChecks {
     pub(crate) source: String,
@@ -71,6 +75,27 @@ impl SourceChecks {
         problems.extend(self.check_retention(info));
         problems.extend(self.check_payload_limit(&info.capabilities));
         problems
+    }
+
+    /// Repeats the checks of an open source. A problem only raises an alert, because closing would not undo the change.
+    pub(super) async fn watch<Db: InboxDatabase>(
+        mut self,
+        cx: Arc<Context<Db>>,
+        source: Arc<dyn Source>,
+    ) {
+        loop {
+            tokio::time::sleep(recheck_interval(&cx.settings)).await;
+            // A check that fails has not passed, so the alert stays.
+            if let Ok(info) = ask(source.inspect(&self.limits)).await {
+                self.warn(&info);
+                self.report(&cx, &self.problems(&info));
+            }
+        }
+    }
+
+    pub(super) fn report<Db: InboxDatabase>(&self, cx: &Context<Db>, problems: &[String]) {
+        let alerts = cx.monitor.alerts().about(Subject::source(&self.source));
+        report_risks(&alerts, "a source's broker", problems);
     }
 
     pub(crate) fn apply_records(&mut self, records: &[ConsumerRow]) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use inbox_core::adapter::{Assignment, Source, SourceError};
+use inbox_core::adapter::{Assignment, Peer, Source, SourceError};
 
 use super::checks::{SourceChecks, ask};
 use super::depth;
@@ -17,6 +17,7 @@ use super::positions::Positions;
 use super::schedule;
 use super::start::Start;
 use crate::backoff;
+use crate::context::Context;
 use crate::db::{FailureText, InboxDatabase, Received};
 use crate::dispatch::{Dispatcher, Intake};
 use crate::log_limit::log_limited;
@@ -29,6 +30,9 @@ use tokio_util::task::AbortOnDropHandle;
 /// How long a source may take to open, and to stop delivering.
 const OPEN_LIMIT: Duration = Duration::from_secs(30);
 const STOP_LIMIT: Duration = Duration::from_secs(5);
+
+/// How long a sender's source must be without a request before it stops.
+const DRAIN_WAIT: Duration = Duration::from_millis(1);
 
 /// How long a resumed source waits for the deliveries from before its pause.
 const RESUME_LIMIT: Duration = Duration::from_mins(1);
@@ -109,11 +113,12 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         dispatcher: &Dispatcher<Db>,
     ) -> Result<(Assignment, Arc<Route<Db>>), SourceError> {
         // Brokers limit how long and how often a delivery may go unacknowledged, so a paused source stays closed.
-        let mut resumed = pin!(dispatcher.wait_for_pause_state(&self.route, false));
-        if resumed.as_mut().now_or_never().is_none() {
+        let has_broker = self.source.capabilities().peer == Peer::Broker;
+        let resumed = || dispatcher.wait_for_pause_state(&self.route, false);
+        if has_broker && resumed().now_or_never().is_none() {
             // The instance must stay ready, or the deploy that the pause waits for could not be rolled out.
             self.tracker.health.record_up();
-            resumed.await;
+            resumed().await;
         }
         // The messages that this process keeps for another build must arrive in order too.
         self.checks.limits.needs_order |= self
@@ -121,9 +126,13 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             .builds
             .as_ref()
             .is_some_and(|it| it.keeps_order());
+        if has_broker {
+            self.wait_for_database(&dispatcher.cx).boxed().await;
+        }
         let opening = async {
             let info = self.source.inspect(&self.checks.limits).await?;
             self.checks.warn(&info);
+            self.checks.report(&dispatcher.cx, &[]);
             let problems = self.checks.problems(&info);
             if !problems.is_empty() {
                 return Err(SourceError::new(problems.join("; ")));
@@ -164,6 +173,21 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
         opened.unwrap_or_else(|_| Err(SourceError::new("it did not open in time")))
     }
 
+    /// Keeps the source closed during an outage, as in a pause. A broker may take its deliveries back after a while, and
+    /// would count each opening as another try.
+    async fn wait_for_database(&self, cx: &Context<Db>) {
+        let mut failures = 0_u32;
+        while cx.monitor.database().is_down() || cx.session_config.has_stalled_commit() {
+            // The outage has its own alert.
+            self.tracker.health.record_up();
+            if let Ok(session) = cx.open_session().await {
+                return drop(timeout(STOP_LIMIT, session.release()).await);
+            }
+            failures = failures.saturating_add(1);
+            tokio::time::sleep(backoff::reconnect(failures)).await;
+        }
+    }
+
     /// Queues the assignment's deliveries until it is lost, paused, closed or shut down.
     async fn receive(
         &mut self,
@@ -189,6 +213,11 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
             Arc::clone(&route),
             source,
         )));
+        let checking = self
+            .checks
+            .clone()
+            .watch(Arc::clone(cx), Arc::clone(&self.source));
+        let _checking = AbortOnDropHandle::new(spawn(checking));
         // Each assignment has its own prefetch, because revoked deliveries of an earlier one may linger.
         let prefetch = Prefetch::new(self.checks.limits.prefetch);
         self.tracker.meters.follow(&prefetch.slots);
@@ -206,6 +235,14 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 tokio::time::sleep(cx.settings.poll_interval).await;
             }
         });
+        let mut accept = |delivery, slot| {
+            *tries = 0;
+            self.tracker.meters.consumed.increment(1);
+            self.tracker.received.fetch_add(1, Relaxed);
+            let settle = Arc::clone(&assignment.settle);
+            let (envelope, origin) = Origin::split(delivery, route.capabilities.peer, settle, slot);
+            intake.accept(Received::new(envelope), origin);
+        };
         loop {
             // Poll the source even while every slot is taken, to notice a lost connection.
             let next = tokio::select! {
@@ -217,15 +254,18 @@ impl<Db: InboxDatabase> BrokerReceiver<Db> {
                 next = assignment.deliveries.next() => next,
             };
             let delivery = next?.ok_or_else(|| SourceError::new("it ended"))?;
-            *tries = 0;
-            self.tracker.meters.consumed.increment(1);
-            self.tracker.received.fetch_add(1, Relaxed);
             let Some(slot) = prefetch.slot().await else {
                 break;
             };
-            let settle = Arc::clone(&assignment.settle);
-            let (envelope, origin) = Origin::split(delivery, route.capabilities.peer, settle, slot);
-            intake.accept(Received::new(envelope), origin);
+            accept(delivery, slot);
+        }
+        // The requests that wait at a sender's source exist nowhere else, so the shutdown parks them too.
+        while route.capabilities.peer == Peer::Sender
+            && !cx.monitor.database().is_down()
+            && let Some(Some(slot)) = cx.abort.run_until_cancelled(prefetch.slot()).await
+            && let Ok(Ok(Some(delivery))) = timeout(DRAIN_WAIT, assignment.deliveries.next()).await
+        {
+            accept(delivery, slot);
         }
         let stopped = timeout(STOP_LIMIT, assignment.deliveries.stop()).await;
         if stopped.is_err() {

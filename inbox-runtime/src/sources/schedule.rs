@@ -109,11 +109,11 @@ async fn last_tick_of_other_names<Db: InboxDatabase>(
         |build: &BuildRecord, name: &str| build.subscriptions.iter().any(|it| it.consumer == name);
     let mut last = None;
     for (name, marks) in &evidence.other_marks {
-        let mut with_it = builds.iter().filter(|it| has(it, name)).peekable();
+        let with_it = Vec::from_iter(builds.iter().filter(|it| has(it, name)));
         // A build with both names has run or kept the ticks for both.
         if marks.schedules.contains_key(&cron.form())
-            && with_it.peek().is_some()
-            && !with_it.any(|it| has(it, consumer))
+            && !with_it.is_empty()
+            && !with_it.iter().any(|it| has(it, consumer))
         {
             let row = evidence.consumers.iter().find(|it| it.name == *name);
             last = last.max(last_tick(evidence.cx, row, cron).await?);

@@ -39,8 +39,11 @@ impl Placement {
         let key = job
             .route
             .ordering_key(job.received.envelope(), Some(&id), &subscriber);
-        // A local message without a key runs unordered, as it does when the relay stores it.
-        if let (Some(by), None, false) = (handler.spec.order_by, &key, job.route.is_local) {
+        if key.is_none()
+            && let Some(by) = job
+                .route
+                .required_key(job.received.envelope(), &handler.spec)
+        {
             return Err(job.route.missing_key(job.received.envelope(), by));
         }
         let not_before = handler.spec.not_before.map_or(Ok(None), |placement| {
@@ -84,6 +87,7 @@ impl<Db: InboxDatabase> Arrival<Db> {
             ordering_key: self.placement.ordering_key.as_ref(),
             not_before: self.placement.not_before,
             is_parked: self.placement.is_parked,
+            retry: self.job.parked_retry(),
         }
     }
 }

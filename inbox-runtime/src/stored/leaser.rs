@@ -12,7 +12,7 @@ use super::deliver::Deliverer;
 use crate::backoff;
 use crate::connection::{STATEMENT_LIMIT, release_at, with_timeout};
 use crate::db::{
-    Begin, FailureText, FinishedHead, InboxDatabase, LeaseTerms, LeasedMessage, LeasedRow,
+    Begin, FailureText, FinishedHead, InboxDatabase, LeaseTerms, LeasedMessage, LeasedRow, Nonce,
     Position, REAPER_BATCH_SIZE, RowKind, Session, Subscriptions,
 };
 use crate::dispatch::{Dispatcher, DueWork};
@@ -41,6 +41,8 @@ pub(crate) struct Leaser<Db: InboxDatabase> {
     unwritten: Vec<(Arc<LeasedRow>, Settlement)>,
     /// The ordering keys to advance, by consumer.
     finished: BTreeMap<String, Vec<FinishedHead>>,
+    /// The request for leases that has failed, but may have committed.
+    in_doubt: Option<Nonce>,
     renewed_at: Instant,
     health: TaskHealth,
 }
@@ -65,6 +67,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             release_at: None,
             unwritten: Vec::new(),
             finished: BTreeMap::new(),
+            in_doubt: None,
             renewed_at: Instant::now(),
             health: dispatcher.cx.task_health("leases"),
             dispatcher,
@@ -109,7 +112,8 @@ impl<Db: InboxDatabase> Leaser<Db> {
             let times = [self.leases.write_at(), self.renew_at(), rewrite_at];
             let (next, now) = (times.into_iter().flatten().min(), Instant::now());
             let mut lanes = due.lanes.iter().enumerate();
-            let has_work = due.has_stale.is_raised()
+            let has_work = self.in_doubt.is_some()
+                || due.has_stale.is_raised()
                 || lanes.any(|(number, lane)| {
                     lane.due().contains(&true) && self.leases.wanted(number) > 0
                 });
@@ -232,7 +236,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
     async fn end_and_renew(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
         let now = Instant::now();
         let renews = self.renew_at().is_some_and(|at| at <= now);
-        if self.unwritten.is_empty() && !renews {
+        if self.unwritten.is_empty() && !renews && self.in_doubt.is_none() {
             return Ok(());
         }
         session.begin(&self.begin).await?;
@@ -240,6 +244,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if renews {
             rows.renew(&leases, self.dispatcher.cx.settings.lease)
                 .await?;
+        }
+        if let Some(nonce) = self.in_doubt {
+            rows.release_unknown(nonce).await?;
         }
         let mut alike = BTreeMap::<_, Vec<_>>::new();
         for (row, end) in &self.unwritten {
@@ -258,7 +265,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
             }
         }
         let has_released = alike.keys().any(|(end, _)| end.is_release());
-        let leased = rows.still_leased(&leases).await?;
+        let leased = match leases.is_empty() {
+            true => Vec::new(),
+            false => rows.still_leased(&leases).await?,
+        };
         session.commit().await?;
         self.leases.keep_only(&leased);
         self.unwritten
@@ -266,7 +276,10 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if renews {
             self.renewed_at = now;
         }
-        if has_released {
+        if self.in_doubt.take().is_some() {
+            self.dispatcher.due.needs_full_poll.raise();
+            self.dispatcher.due.scheduled.notify_one();
+        } else if has_released {
             self.dispatcher.due.scheduled.notify_one();
         }
         Ok(())
@@ -329,6 +342,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
             reached: lane.map_or(Position::START, |lane| lane.new.cursor.reached()),
             worker: &self.name,
             duration: self.dispatcher.cx.settings.lease,
+            nonce: Nonce::new(),
             is_retry: false,
             limit: 0,
             from: Position::START,
@@ -375,7 +389,9 @@ impl<Db: InboxDatabase> Leaser<Db> {
             self.renewed_at = Instant::now();
         }
         let finished = self.finished.remove(due.name()).unwrap_or_default();
+        let nonce = *self.in_doubt.insert(Nonce::new());
         let terms = LeaseTerms {
+            nonce,
             is_retry,
             limit,
             from: rows.cursor.take_start(),
@@ -383,6 +399,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
         };
         let mut reached = dispatcher.due.horizon();
         let leased = advance_and_lease(session, terms, &dispatcher.due).await?;
+        self.in_doubt = None;
         let count = leased.len();
         if count == limit {
             let last = leased.iter().map(|message| message.position).max();

@@ -13,10 +13,11 @@ use crate::task::timeout;
 /// A connection that only listens does not notice that the network has dropped it, so it is replaced this often.
 const LIFETIME: Duration = Duration::from_mins(3);
 
-/// Runs until the shutdown.
+/// Runs until the shutdown, or until a pooler appears.
 pub(crate) async fn listen<Db: InboxDatabase>(dispatcher: Arc<Dispatcher<Db>>) {
     let (mut failures, mut health) = (0_u32, dispatcher.cx.task_health("listener"));
-    while !dispatcher.cx.stop.is_cancelled() {
+    // Behind a pooler, the notifications would reach its other clients.
+    while !dispatcher.cx.stop.is_cancelled() && !dispatcher.cx.is_behind_pooler() {
         let listening = Db::listen(
             &dispatcher.cx.pool,
             dispatcher.cx.session_config.statements(),

@@ -1,6 +1,6 @@
 //! Stores incoming messages, in one transaction for each consumer. It also dead-letters the deliveries that no handler
 //! can take, in either mode, so that they do not fill the prefetch while the workers are busy. An inline message comes
-//! here if it must wait behind the rows of its ordering key, and so does any that is kept for an absent consumer.
+//! here if it is parked with its ordering key, and so does any that is kept for an absent consumer.
 //!
 //! The task is never dropped. After a crash, the broker redelivers the unacked messages, and those that were already
 //! stored are recognized as duplicates.
@@ -154,7 +154,7 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                     .cx
                     .hook
                     .reach(FailPoint::AfterStore, arrival.placement.id.as_str());
-                if arrival.placement.not_before.is_some() {
+                if arrival.placement.not_before.is_some() || arrival.job.parked_retry().is_some() {
                     dispatcher.due.scheduled.notify_one();
                 }
                 Ok(

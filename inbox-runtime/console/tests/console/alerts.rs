@@ -143,7 +143,7 @@ on_each_database_tiered!(
         inbox(url, &format!("waiting dead-letter {id} --yes"), 0).await;
         inbox(
             url,
-            "dead-letters replay --all --all-consumers --message-id slow-2 --yes",
+            "dead-letters replay --all --force --all-consumers --message-id slow-2 --yes",
             0,
         )
         .await;

@@ -346,7 +346,7 @@ on_each_database_tiered!(
         assert_eq!(
             changed(
                 url,
-                "dead-letters replay --all --all-consumers --reason canceled --type OrderPlaced"
+                "dead-letters replay --all --force --all-consumers --reason canceled --type OrderPlaced"
             )
             .await,
             4

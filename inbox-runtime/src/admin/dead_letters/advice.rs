@@ -10,6 +10,9 @@ use crate::admin::AdminError;
 use crate::db::{DeadLetterEntry, DeadLetterReason, Whose};
 use crate::wording::shell_word;
 
+const PASSED: &str =
+    "later messages with its ordering key may have run, and it could undo their work";
+
 /// Explains a refusal, and names its exit.
 pub(super) fn refuse(entry: &DeadLetterEntry, facts: &Facts, refusal: Refusal) -> AdminError {
     let (id, reason) = (facts.id, facts.reason);
@@ -23,6 +26,14 @@ pub(super) fn refuse(entry: &DeadLetterEntry, facts: &Facts, refusal: Refusal) -
                 reason,
                 explanation,
                 command,
+            };
+        }
+        Refusal::Passed => {
+            return AdminError::NeedsForce {
+                id,
+                reason,
+                explanation: PASSED,
+                command: force(id),
             };
         }
         Refusal::RowInUse => "another message with its id has yet to finish",
@@ -107,6 +118,9 @@ fn force_risk(facts: &Facts) -> &'static str {
         }
         (_, true) => SHARED,
         _ if facts.is_id_taken() => TWICE,
+        _ if decide(facts, Force::No) == Decision::Refuse(Refusal::Passed) => {
+            "Later messages with its ordering key may have run, and it could undo their work."
+        }
         _ if facts.reason == DeadLetterReason::InvalidCreatedAt => {
             "It runs without a creation time, so a corrected copy may be applied as well."
         }

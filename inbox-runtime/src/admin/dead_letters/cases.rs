@@ -269,6 +269,7 @@ mod tests {
                     has_applied_rerun: false,
                     waiting: whose(rng),
                     done: whose(rng),
+                    was_passed: false,
                     blocked_by: [None, Some(6), Some(8)][rng.usize(..3)],
                     may_have_own_step: rng.bool(),
                     may_have_other_step: rng.bool(),

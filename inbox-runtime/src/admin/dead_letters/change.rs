@@ -14,7 +14,8 @@ use crate::admin::transaction::commit;
 use crate::admin::{AdminError, CanChange};
 use crate::connection::{STATEMENT_LIMIT, with_timeout};
 use crate::db::{
-    Claim, ClaimKey, ClaimOutcome, Claims, DeadLetterEntry, InboxDatabase, Session, Traces,
+    Claim, ClaimKey, ClaimOutcome, Claims, DeadLetterEntry, DeadLetterReason, InboxDatabase,
+    Session, Traces,
 };
 
 /// What a discard does with the record that keeps copies of the message from running.
@@ -184,9 +185,13 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         let key_of =
             |entry| ClaimKey::of_dead_letter(entry).filter(|_| DeadLetterEntry::is_open(entry));
         let keys = Vec::from_iter(entries.iter().filter_map(key_of));
+        // A collision's id and attempts belong to another message, and a claim would read all collisions with that id.
+        let is_collision = |entry: &DeadLetterEntry| entry.reason == DeadLetterReason::Collision;
+        let own_key_of = |entry| key_of(entry).filter(|_| !is_collision(entry));
+        let own_keys = Vec::from_iter(entries.iter().filter_map(own_key_of));
         // The claim keeps other processes from parking or dead-lettering a message with this id.
         let is_claimed =
-            !keys.is_empty() && self.claim(session, entries, keys.clone(), None).await?;
+            !own_keys.is_empty() && self.claim(session, entries, own_keys.clone(), None).await?;
         if !is_claimed {
             self.admin.begin(session).await?;
         }
@@ -199,7 +204,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         for entry in entries {
             // Another open dead letter with this id still needs the attempt count to block its message.
             let (id, letters) = (entry.id.0, session.dead_letters());
-            if let Some(key) = key_of(entry)
+            if let Some(key) = own_key_of(entry)
                 && (without_traces.contains(&id)
                     || letters.other_blocking(key, id).await?.is_none())
             {
@@ -229,7 +234,7 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
             session.messages().remove_dead(key).await?;
         }
         if is_claimed {
-            session.withdraw_claims(&keys).await?;
+            session.withdraw_claims(&own_keys).await?;
         }
         commit(session, &subject_of(entries)).await?;
         log(

@@ -21,6 +21,7 @@ use crate::db::InboxDatabase;
 /// | `handler_committed` | The handler ran `COMMIT`. | Check for partial writes, then force a replay or discard. |
 /// | `escaped_writes` | The handler wrote after its transaction had ended. | The same. |
 /// | `collision` | Another message has this id. | [It depends on why](crate::guide::sources#two-messages-with-the-same-id). |
+/// | `no_ordering_key` | `order_by` finds no key. | Fix it, then force a replay, which is unordered. |
 /// | `canceled` | An operator dead-lettered a waiting message. | Replay or discard. |
 ///
 /// Copies of a message without a valid id cannot be recognized, so each delivery gets its own dead letter.

@@ -3,7 +3,8 @@
 //! Without force, a replay repeats nothing that was applied or begun under the message's recorded id and consumer.
 
 use crate::db::DeadLetterReason::{
-    self, Blocked, Collision, EscapedWrites, HandlerCommitted, InvalidCreatedAt, Late, Unknown,
+    self, Blocked, Collision, EscapedWrites, HandlerCommitted, InvalidCreatedAt, Late,
+    NoOrderingKey, Unknown,
 };
 use crate::db::Traces;
 use crate::db::Whose::{Other, Own};
@@ -12,7 +13,7 @@ use crate::db::Whose::{Other, Own};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::admin) enum Force {
     No,
-    /// `--all --force`: the claim of a copy may have expired.
+    /// `--all --force`: the claim of a copy may have expired, or later messages of its key may have run.
     Bulk,
     /// The same with `--reason` or `--cause`: also, a message may give up an id that another one has.
     ByCause,
@@ -56,6 +57,8 @@ pub(super) enum Refusal {
     Erased,
     /// The message may have taken effect, for this reason.
     MayHaveRun(&'static str),
+    /// Later messages of its ordering key may have run.
+    Passed,
     /// Another message has the id, and this one may be only a retry of it.
     TakenId,
     /// Another message has the id, and a new one would repeat a step or not help.
@@ -138,7 +141,12 @@ fn without_repeating(facts: &Facts, force: Force) -> Decision {
         Unknown => may_have_run(UNKNOWN),
         _ if traces.done.is_some_and(|it| it == Own || !is_taken) => may_have_run(STORED),
         _ if facts.continues_rerun() => Decision::Rerun { continues: true },
-        _ if facts.has_id && facts.reason != InvalidCreatedAt && !is_taken => Decision::Run,
+        _ if facts.has_id && facts.reason != InvalidCreatedAt && !is_taken => match force {
+            Force::No if traces.was_passed || facts.reason == NoOrderingKey => {
+                Decision::Refuse(Refusal::Passed)
+            }
+            _ => Decision::Run,
+        },
         // From here on, the id is read again. Idempotency keys are derived from it.
         _ if traces.may_have_own_step => Decision::Refuse(Refusal::KeepsId),
         _ if is_taken && force != Force::ByCause => Decision::Refuse(Refusal::TakenId),
@@ -210,8 +218,10 @@ mod tests {
             let risky = |why, forced| by_number(MayHaveRun(why), forced);
             let expected = match reason {
                 InvalidId | InvalidTenant | UnknownType => vec![[ReadId; 4]],
-                Undecodable | AttemptsExhausted | Rejected | NoOrderingKey | InvalidTime
-                | Canceled => vec![[Run; 4], repeated, taken(NEW_RERUN)],
+                NoOrderingKey => vec![[Refuse(Passed), Run, Run, Run], repeated, taken(NEW_RERUN)],
+                Undecodable | AttemptsExhausted | Rejected | InvalidTime | Canceled => {
+                    vec![[Run; 4], repeated, taken(NEW_RERUN)]
+                }
                 Blocked | Collision => vec![taken(Run), repeated, taken(NEW_RERUN)],
                 HandlerCommitted => {
                     Vec::from([Run, NEW_RERUN, NEW_RERUN].map(|it| risky(COMMITTED, it)))
@@ -244,7 +254,8 @@ mod tests {
         let expired = [Refuse(MayHaveRun(EXPIRED)), ReadId, ReadId, ReadId];
         let risky = |why, forced| by_number(MayHaveRun(why), forced);
         #[rustfmt::skip]
-        let cases: [Case; 18] = [
+        let cases: [Case; 19] = [
+            (Rejected, |it| it.traces.was_passed = true, [Refuse(Passed), Run, Run, Run]),
             (Rejected, |it| it.is_erased = true, [Refuse(Erased); 4]),
             (Rejected, |it| it.is_open = false, risky(REPLAYED, NEW_RERUN)),
             (UnknownType, |it| it.is_open = false, risky(REPLAYED, ReadId)),
@@ -286,6 +297,7 @@ mod tests {
                     has_applied_rerun: rng.bool(),
                     waiting: whose(rng),
                     done: whose(rng),
+                    was_passed: rng.bool(),
                     blocked_by: [None, None, Some(6), Some(8)][rng.usize(..4)],
                     may_have_own_step: rng.bool(),
                     may_have_other_step: rng.bool(),

@@ -41,7 +41,7 @@ const PROCESSED: &[&str] = &[
 /// A handle for managing the messages in `inbox_messages`. Created by [`Admin::messages`].
 ///
 /// - A **waiting** message is parked until its next attempt, or stored and not yet started.
-/// - In stored mode, a message **blocks** its ordering key once it is dead-lettered, or while others wait for its
+/// - A message **blocks** its ordering key once it is dead-lettered under `order_by`, or while others wait for its
 ///   retries. That message is called the key's *head*.
 /// - In stored mode, a **processed** message is kept for its retention period, so you can [rerun](Self::rerun) it.
 ///

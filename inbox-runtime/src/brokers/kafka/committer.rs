@@ -9,6 +9,7 @@ use rdkafka::consumer::{CommitMode, Consumer as _};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};
 
+use super::broker::brokers;
 use super::member::Member;
 use super::state::WindowId;
 use super::window::{Checkpoint, Window};
@@ -16,6 +17,17 @@ use crate::log_limit::log_limited;
 
 /// The minimum time between the commits of a busy member.
 const INTERVAL: Duration = Duration::from_millis(20);
+
+/// Azure Event Hubs allows four commits a second.
+const EVENT_HUBS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the time that must pass between any two commits to these brokers.
+fn min_interval(brokers: &str) -> Duration {
+    match brokers.to_ascii_lowercase().contains(".servicebus.") {
+        true => EVENT_HUBS_INTERVAL,
+        false => Duration::ZERO,
+    }
+}
 
 /// The delay after a failed commit.
 const BACKOFF: Duration = Duration::from_millis(250);
@@ -36,14 +48,17 @@ impl Committer {
         let (client, shared) = (Arc::clone(&member.client), Arc::clone(&member.shared));
         let (requests, requested) = mpsc::channel();
         let (respond, results) = mpsc::channel();
+        let min_interval = min_interval(brokers(&member.options.config));
         let thread = std::thread::Builder::new()
             .name("inbox-kafka-commit".to_owned())
             .spawn(move || {
                 for offsets in requested {
+                    let began = Instant::now();
                     shared.lose_on_panic(|| {
                         drop(respond.send(client.commit(&offsets, CommitMode::Sync)))
                     });
                     shared.wake_poller();
+                    std::thread::sleep(min_interval.saturating_sub(began.elapsed()));
                 }
             })?;
         Ok(Self {

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use inbox_core::__internal::key_text;
 use inbox_core::Envelope;
 use rdkafka::message::{Header, Headers, Message, OwnedHeaders};
 
@@ -45,7 +46,7 @@ pub(super) fn envelope(record: &impl Message, ordered_by: OrderedBy) -> Envelope
     read_properties(&mut envelope, PROPERTIES);
     envelope.broker_id = Some(broker_id(record));
     envelope.key = match ordered_by {
-        OrderedBy::Key => record.key().map(key),
+        OrderedBy::Key => record.key().map(key_text),
         OrderedBy::Partition => Some(format!("{}/{}", record.topic(), record.partition())),
     };
     envelope.published_at = match record.timestamp() {
@@ -78,14 +79,6 @@ fn readable(headers: &impl Headers) -> impl Iterator<Item = Header<'_, &[u8]>> {
         };
         catch_unwind(AssertUnwindSafe(|| headers.try_get(index))).unwrap_or(Some(mark))
     })
-}
-
-/// A key that a database cannot store as text is hex-encoded, so that different keys stay different.
-fn key(bytes: &[u8]) -> String {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !text.contains('\0') => text.to_owned(),
-        _ => format!("{}{}", char::REPLACEMENT_CHARACTER, hex::encode(bytes)),
-    }
 }
 
 pub(super) fn headers(envelope: &Envelope) -> Result<OwnedHeaders, String> {
@@ -213,14 +206,6 @@ mod tests {
         };
         assert_eq!(twice("m-1", "m-2"), None);
         assert_eq!(twice("m-1", "m-1").as_deref(), Some("m-1"));
-    }
-
-    #[test]
-    fn binary_keys_stay_distinct() {
-        assert_eq!(key(b"acc-1"), "acc-1");
-        assert_eq!(key(&[0xff, 0]), "\u{fffd}ff00");
-        assert_eq!(key(b"a\0"), "\u{fffd}6100");
-        assert_ne!(key(&[0xff, 0]), key(b"ff00"));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use inbox_core::__internal::key_bytes;
 use inbox_core::adapter::{PublishError, Publisher};
 use inbox_core::{BoxError, Envelope};
 use parking_lot::Mutex;
@@ -49,9 +50,9 @@ const DEFAULTS: [(&str, &str); 4] = [
 /// The publisher connects on its first publish, and creates a new client after a timeout, or after an authentication or
 /// connection failure. Clones share the client.
 ///
-/// [`Envelope::key`] becomes the record's key, and selects the same partition as in Kafka's Java producer. The id,
-/// type, content type and correlation id are sent in the headers `message-id`, `message-type`, `content-type` and
-/// `correlation-id`.
+/// [`Envelope::key`] becomes the record's key, in its original bytes if a source has received it. It selects the same
+/// partition as in Kafka's Java producer. The id, type, content type and correlation id are sent in the headers
+/// `message-id`, `message-type`, `content-type` and `correlation-id`.
 ///
 /// # Examples
 ///
@@ -216,10 +217,11 @@ impl KafkaPublisher {
     async fn send(&self, destination: &str, envelope: &Envelope) -> Result<(), Unpublished> {
         let headers = self.checked_headers(envelope)?;
         let producer = connected_within(self.confirm_timeout, self.producer()).await?;
+        let key = envelope.key.as_deref().map(key_bytes);
         let mut record = FutureRecord::to(destination)
             .payload(&envelope.payload[..])
             .headers(headers);
-        record.key = envelope.key.as_deref();
+        record.key = key.as_deref();
         record.timestamp = envelope.published_at.and_then(message::timestamp);
         let Err((error, _)) = producer.client.send(record, self.confirm_timeout).await else {
             return Ok(());

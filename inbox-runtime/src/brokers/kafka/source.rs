@@ -66,6 +66,7 @@ const DEFAULTS: [(&str, &str); 8] = [
 ///
 /// The [`Envelope`] contains the record's headers, key, timestamp and unmodified value. The
 /// headers `message-id`, `message-type`, `content-type` and `correlation-id` also fill the corresponding fields.
+/// A binary key becomes U+FFFD and its hexadecimal digits, which the publisher turns back into the same bytes.
 ///
 /// The message id is a CloudEvent's `source` and `id`, or else the header `message-id` or `id`. The topic, partition
 /// and offset are used only if you choose [`Place::BrokerId`], because a producer that retries writes a second record

@@ -95,6 +95,7 @@ impl ConsumerInfo {
         let has = |limit| positive(&stream[limit]).is_some();
         [
             ("storage", stream["storage"] == "memory"),
+            ("persist_mode", stream["persist_mode"] == "async"),
             ("max_msgs", has("max_msgs") && drops_old),
             ("max_bytes", has("max_bytes") && drops_old),
             (
@@ -360,6 +361,10 @@ mod tests {
     fn limits_that_drop_old_messages_are_named() {
         for (stream, named) in [
             (json!({"storage": "memory", "max_msgs": -1}), "storage"),
+            (
+                json!({"storage": "file", "persist_mode": "async"}),
+                "persist_mode",
+            ),
             (json!({"max_bytes": 9, "discard": "old"}), "max_bytes"),
             (
                 json!({"max_msgs": 9, "max_msgs_per_subject": 1, "discard": "new"}),

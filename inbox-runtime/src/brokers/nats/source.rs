@@ -457,8 +457,8 @@ impl Source for JetStreamSource {
         let settings = info.lossy_settings();
         if !settings.is_empty() {
             broker_info.warnings.push(format!(
-                "the stream `{stream}` can drop unprocessed messages because of {settings:?}; use file storage, and \
-                 set `discard` so that a full stream rejects new messages"
+                "the stream `{stream}` can drop unprocessed messages because of {settings:?}; use file storage with the \
+                 default `persist_mode`, and set `discard` so that a full stream rejects new messages"
             ));
         }
         if let Some(when) = info.loses_position() {

@@ -229,15 +229,16 @@ impl RedisPublisher {
         }
         let shortage = self.replicas.lock().await.shortage(&info);
         let has_replicas = info.get("connected_slaves").map(|count| count != "0");
-        match (has_replicas, info.get("aof_enabled")) {
-            (Some(false), Some("0")) => {
+        match (has_replicas, info.is_persistent()) {
+            (Some(false), Some(false)) => {
                 return Ok(Some(PublishRisk::Volatile(format!(
                     "Redis has neither an append-only file nor a replica, so a crash loses messages that were marked \
-                     as sent; set `appendonly yes`, {OR_ACCEPT}"
+                     as sent; set `appendonly yes`, or add a replica, {OR_ACCEPT}"
                 ))));
             }
+            (None, Some(true)) if info.get("upstash_version").is_some() => {}
             (None, _) | (Some(false), None) => return Ok(denied("parts of `INFO`")),
-            (Some(false), Some(_)) => {}
+            (Some(false), Some(true)) => {}
             // This `WAIT` returns immediately.
             (Some(true), _) => match redis::cmd("WAIT").arg((0, 1)).exec_async(&mut conn).await {
                 Err(error) if is_denied(&error) => return Ok(denied("`WAIT`")),

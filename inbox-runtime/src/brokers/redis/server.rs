@@ -3,6 +3,8 @@
 use inbox_core::adapter::BrokerInfo;
 use redis::RedisError;
 
+const HIDDEN: &str = "`INFO` is denied or does not report it";
+
 pub(super) struct ServerInfo(pub(super) String);
 
 impl ServerInfo {
@@ -10,6 +12,12 @@ impl ServerInfo {
         self.0
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    /// Returns `true` if writes go to disk. Upstash has no append-only file, but persists every write.
+    pub(super) fn is_persistent(&self) -> Option<bool> {
+        let by_host = self.get("upstash_version").and(Some(true));
+        by_host.or(self.get("aof_enabled").map(|it| it != "0"))
     }
 
     /// Returns the position of the primary's last write in the replication stream.
@@ -35,11 +43,13 @@ impl ServerInfo {
                 "maxmemory_policy",
                 "that `maxmemory-policy` is `noeviction`",
             ),
-            ("aof_enabled", "that `appendonly` is `yes`"),
         ] {
             if self.get(field).is_none() {
-                info = info.not_checked(requirement, "`INFO` is denied or does not report it");
+                info = info.not_checked(requirement, HIDDEN);
             }
+        }
+        if self.is_persistent().is_none() {
+            info = info.not_checked("that `appendonly` is `yes`", HIDDEN);
         }
         info.problems(self.problem())
             .warnings(self.eviction_warning())
@@ -66,9 +76,9 @@ impl ServerInfo {
 
     /// This is Redis's default. It is no refusal, because some managed services are durable in another way.
     fn persistence_warning(&self) -> Option<String> {
-        (self.get("aof_enabled")? == "0").then(|| {
+        (!self.is_persistent()?).then(|| {
             "`appendonly` is `no`, so a crash of Redis loses the unprocessed entries that were added since its last \
-             snapshot; set it to `yes`, unless your provider makes writes durable in another way"
+             snapshot; set it to `yes`, or if your host does not allow that, have it fail over to a replica"
                 .to_owned()
         })
     }

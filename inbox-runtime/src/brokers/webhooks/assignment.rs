@@ -23,9 +23,6 @@ pub(super) type OnRejected = Box<dyn Fn(u16) + Send>;
 /// How long a request waits for the source to open, because the server and the inbox start concurrently.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The disposition of a request, and the reason if the inbox has rejected it.
-type Outcome = (Disposition, Option<String>);
-
 /// The requests of one endpoint, keyed by token.
 #[derive(Default)]
 pub(super) struct Requests {
@@ -45,14 +42,13 @@ struct State {
 }
 
 struct Waiting {
-    peer: oneshot::Sender<Outcome>,
+    peer: oneshot::Sender<Disposition>,
     /// The request's part of `max_buffered`.
     _room: OwnedSemaphorePermit,
 }
 
 struct Delivered {
     waiting: Waiting,
-    rejection: Option<String>,
     /// The request's prefetch slot, which also identifies the assignment that owns it.
     slot: OwnedSemaphorePermit,
 }
@@ -65,7 +61,7 @@ impl Requests {
         &self,
         envelope: Envelope,
         room: OwnedSemaphorePermit,
-    ) -> Option<Outcome> {
+    ) -> Option<Disposition> {
         let (peer, mut outcome) = oneshot::channel();
         let (number, is_open) = {
             let mut state = self.state.lock();
@@ -125,14 +121,7 @@ impl Deliveries for WebhookDeliveries {
             {
                 let mut state = requests.state.lock();
                 if let Some((number, (envelope, waiting))) = state.queued.pop_first() {
-                    state.delivered.insert(
-                        number,
-                        Delivered {
-                            waiting,
-                            rejection: None,
-                            slot,
-                        },
-                    );
+                    state.delivered.insert(number, Delivered { waiting, slot });
                     state.last_delivered = number;
                     return Ok(Some(Delivery::new(envelope, SettleToken::new(number))));
                 }
@@ -176,7 +165,7 @@ impl Session {
         drop(state);
         // It is not an error if the peer has disconnected.
         if let Some(request) = request {
-            let _ = request.waiting.peer.send((disposition, request.rejection));
+            let _ = request.waiting.peer.send(disposition);
         }
         Ok(())
     }
@@ -192,13 +181,6 @@ impl Settle for Session {
             .into_iter()
             .map(|(token, disposition)| self.settle_one(token.number(), disposition))
             .collect()
-    }
-
-    fn reject(&self, token: &SettleToken, reason: String) {
-        let mut state = self.requests.state.lock();
-        if let Some(request) = state.delivered.get_mut(&token.number()) {
-            request.rejection = Some(reason);
-        }
     }
 }
 

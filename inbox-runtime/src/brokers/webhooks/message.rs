@@ -66,7 +66,10 @@ fn described(
         envelope = with_signed_format(envelope, settings.max_body);
     }
     limit_decompression(&mut envelope, Some(settings.max_body));
-    envelope.check_json()?;
+    // A signed body that cannot be read becomes a dead letter, because its sender may never send it again.
+    if !settings.is_signed {
+        envelope.check_json()?;
+    }
 
     let is_event = envelope.is_structured_cloud_event();
     copy_headers(request, &mut envelope, |name| {

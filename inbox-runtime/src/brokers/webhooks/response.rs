@@ -77,11 +77,10 @@ impl IntoResponse for Rejection {
 }
 
 /// Returns the response to a settled request. Only an ack can produce a success.
-pub(super) fn settled(disposition: Disposition, rejection: Option<String>) -> Response {
-    let delay = match (disposition, rejection) {
-        (Disposition::Ack, _) => return StatusCode::OK.into_response(),
-        (_, Some(reason)) => return Rejection::invalid(reason).into_response(),
-        (Disposition::Nack { delay: Some(delay) }, None) => delay,
+pub(super) fn settled(disposition: Disposition) -> Response {
+    let delay = match disposition {
+        Disposition::Ack => return StatusCode::OK.into_response(),
+        Disposition::Nack { delay: Some(delay) } => delay,
         _ => Duration::ZERO,
     };
     let unavailable = Rejection::unavailable("the request cannot be processed now");

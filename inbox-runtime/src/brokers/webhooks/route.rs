@@ -79,13 +79,13 @@ impl Route {
         let weight = envelope.payload.len().max(MIN_WEIGHT);
         let room = reserve(&self.waiting, weight.min(settings.max_buffered))?;
         let settling = self.requests.submit(envelope, room);
-        let (disposition, rejection) = timeout(settings.deadline, settling)
+        let disposition = timeout(settings.deadline, settling)
             .await
             .map_err(|_| {
                 Rejection::unavailable("the request was not finished within the deadline")
             })?
             .ok_or_else(|| Rejection::unavailable("the inbox is not running"))?;
-        Ok(response::settled(disposition, rejection))
+        Ok(response::settled(disposition))
     }
 
     /// Reads the body. Reserves memory for the bytes received, not for the declared length.

@@ -73,7 +73,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
                      WHERE id > {after} \
                  ORDER BY id LIMIT {limit}",
                 self.table,
-                select_retrying(tables, &conditions, MAX_RETRIES),
+                select_retrying::<Db>(tables, &conditions, MAX_RETRIES),
             )
         });
         let mut keys = Vec::new();

@@ -125,7 +125,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
                        id, has_message_id, ..
                    }: &Lettered| match has_message_id {
             true => format!(
-                "UPDATE {table} SET status = {Dead}, not_before = NULL, next_attempt_at = {now} WHERE id = {id}"
+                "UPDATE {table} SET status = {Dead}, not_before = NULL, next_attempt_at = {now}, claim_token = NULL \
+                 WHERE id = {id}"
             ),
             false => format!("DELETE FROM {table} WHERE id = {id}"),
         };

@@ -52,7 +52,7 @@ impl<'a> Scan<'a> {
         let (filter, after, through) = (self.filter, self.after, self.through);
         // An inline handler has rows only for the few messages that had to wait.
         let mut conditions = format!(
-            "status = {Done} AND is_stored <> {PARKED_IN_ORDER} AND {IS_NOT_ERASED} \
+            "status = {Done} AND is_stored < {PARKED_IN_ORDER} AND {IS_NOT_ERASED} \
              AND id > {after} AND id <= {through}"
         );
         conditions += &filter.period::<Db>(RECEIVED);

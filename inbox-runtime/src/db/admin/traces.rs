@@ -14,7 +14,10 @@ use crate::db::tables::stored::rows::StoredRows;
 use crate::db::values::content::{Difference, Received};
 use crate::db::values::dead_letter::DeadLetterEntry;
 use crate::db::values::status::IS_OPEN;
-use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
+use crate::db::values::status::MessageStatus::{self, Dead, Done};
+
+/// The condition that a row shows more than the dead letter with its id.
+const IS_TRACE: &str = "status <> 'stopped' AND (status <> 'dead' OR ordering_key IS NOT NULL)";
 
 /// The message that a claim or a row belongs to, seen from a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +44,8 @@ pub(crate) struct Traces {
     pub(crate) waiting: Option<Whose>,
     /// The row of a processed stored message, which can outlast its claim.
     pub(crate) done: Option<Whose>,
+    /// Whether it had a place in an ordering key, and has let the later messages pass.
+    pub(crate) was_passed: bool,
     /// The oldest other dead letter that blocks the id.
     pub(crate) blocked_by: Option<i64>,
     /// Whether a step has this payload's hash, or no result.
@@ -79,7 +84,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         // The server could turn NOT EXISTS into a join that reads the whole table.
         let none_of = [
             format!("{letters} AS sibling WHERE {HAS_KEY} AND sibling.id <> letter.id"),
-            format!("{messages} AS own WHERE {HAS_KEY} AND status NOT IN ({Dead}, {Stopped})"),
+            format!("{messages} AS own WHERE {HAS_KEY} AND {IS_TRACE}"),
             format!("{messages} AS queued WHERE {IS_REPLAY_OF_LETTER}"),
             format!("{steps} AS step WHERE {HAS_KEY}"),
         ]
@@ -147,11 +152,18 @@ impl<Db: Storing> StoredRows<'_, Db> {
             true => None,
             false => claim::select::<Db>(self.conn, tables, key, columns).await?,
         };
-        let row = key.query::<Db>(format!(
-            "SELECT payload, message_type, status FROM {} WHERE {BY_KEY} AND status NOT IN ({Dead}, {Stopped})",
+        let select = format!(
+            "SELECT payload, message_type, status FROM {} WHERE {BY_KEY} AND {IS_TRACE}",
             self.table
-        ));
-        let row = row.uncached().optional(self.conn).await?;
+        );
+        let mut row = key
+            .query::<Db>(select)
+            .uncached()
+            .optional(self.conn)
+            .await?;
+        traces.was_passed = row
+            .take_if(|it| matches!(MessageStatus::read(it), Ok(Some(Dead))))
+            .is_some();
         let steps = format!("SELECT payload_hash FROM {} WHERE {BY_KEY}", tables.steps);
         let steps = key.query::<Db>(steps).uncached().all(self.conn).await?;
         // Most dead letters have nothing to be compared with, so their payloads are not read.

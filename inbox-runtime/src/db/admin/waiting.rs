@@ -205,7 +205,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         let heads = query::<Db>(tables, filter, |matches| {
             format!(
                 "{} ORDER BY since LIMIT {size}",
-                select_retrying(tables, matches, SORTED_RETRIES)
+                select_retrying::<Db>(tables, matches, SORTED_RETRIES)
             )
         });
         let heads = heads.all(self.conn).await?;

@@ -58,6 +58,7 @@ impl<Db: Dialect> Checkout<Db> {
     ) -> BoxFuture<'a, sqlx::Result<Self>> {
         Box::pin(async move {
             let mut checkout = Self::with_own_limits(pool).await?;
+            Db::check_connection(checkout.get(), statements).await?;
             let limit = Db::wait_limit(statements);
             (checkout.restore, checkout.has_transaction) = (limit.restore, has_transaction);
             match (has_transaction, limit.set) {

@@ -1,6 +1,7 @@
 //! The differences in SQL syntax between the databases.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::query::Driver;
@@ -90,6 +91,19 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Returns `true` if a pooler may give each transaction a different server session.
     fn is_behind_pooler(_statements: &Self::Statements) -> bool {
         false
+    }
+
+    /// Returns the statements from the startup, or those that have replaced them because a pooler has appeared.
+    fn in_force(statements: &Arc<Self::Statements>) -> &Arc<Self::Statements> {
+        statements
+    }
+
+    /// Fails like an outage while the pool cannot work with the statements that are [in force](Self::in_force).
+    fn check_connection(
+        _conn: &mut Self::Connection,
+        _statements: &Self::Statements,
+    ) -> impl Future<Output = sqlx::Result<()>> + Send {
+        std::future::ready(Ok(()))
     }
 
     /// Returns the limit on waits outside a worker's session. A database without a server needs none.

@@ -4,13 +4,15 @@ use inbox_core::handler::Database;
 use inbox_core::schema::{TableKind, Tables};
 
 /// The quoted, schema-qualified table names, so that no session setting can redirect a statement.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct TableNames {
     pub(in crate::db) processed: String,
     pub(in crate::db) partitioned: String,
     pub(in crate::db) attempts: String,
     pub(in crate::db) dead_letters: String,
     pub(in crate::db) messages: String,
+    /// The same with any hint that a lookup by ordering key needs while the statistics are stale.
+    pub(in crate::db) messages_by_key: String,
     pub(in crate::db) locks: String,
     pub(in crate::db) audit: String,
     pub(in crate::db) outbox: String,
@@ -37,6 +39,7 @@ impl TableNames {
             attempts: qualified(TableKind::Attempts),
             dead_letters: qualified(TableKind::DeadLetters),
             messages: qualified(TableKind::Messages),
+            messages_by_key: qualified(TableKind::Messages),
             locks: qualified(TableKind::Locks),
             audit: qualified(TableKind::Audit),
             outbox: qualified(TableKind::Outbox),

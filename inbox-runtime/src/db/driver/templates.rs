@@ -39,6 +39,7 @@ templates! {
     SharedSql {
         watermark, count_attempt, park, dead_letter,
         find_copies, renew, end_lease, insert_rows, new_row, scheduled_row, due_rows, select_due, lease_rows,
+        insert_retries, retry_row, followers,
         outbox_columns, take_pending, take_due, take_blocked,
         record_sent_unblocked, record_sent, record_postponed, record_retry, record_dead, record_blocked,
     }

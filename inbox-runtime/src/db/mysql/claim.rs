@@ -205,6 +205,13 @@ impl<'a> SentClaims<'a> {
         let mut are_won = vec![are_all_won; count];
         // A duplicate fails the whole statement, so find out which messages are new.
         if !are_all_won && count > 1 {
+            // The rows that it has undone leave locks on the ends of the indexes, which would block every other claim.
+            let xid = Xid(mark.nonce);
+            run::<MySql>(
+                conn,
+                format!("XA END {xid}; XA ROLLBACK {xid}; XA START {xid}"),
+            )
+            .await?;
             are_won = insert_new(conn, statements, claims.claims, mark).await?;
             run::<MySql>(conn, end_wait).await?;
         }

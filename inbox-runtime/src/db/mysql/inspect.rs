@@ -49,12 +49,16 @@ pub(super) async fn inspect(
         )],
     };
     let database = database.unwrap_or_default();
-    let due_index_hint = due_index_hint(conn, tables, &database, &mut findings).await?;
+    let [due_index_hint, order_index_hint] =
+        index_hints(conn, tables, &database, &mut findings).await?;
     findings.extend(check_engines(conn).await?);
     run::<MySql>(conn, RESTORE_WAITS).await?;
     check_server(&settings, flavor, options, &mut findings);
     check_sessions(&settings, &mut findings);
-    let names = TableNames::new::<MySql>(tables, &database);
+    let mut names = TableNames::new::<MySql>(tables, &database);
+    if let Some(hint) = order_index_hint {
+        names.messages_by_key += &format!(" {hint}");
+    }
     let files =
         SqlFiles::new(SQL_FILES, &names, syntax::<MySql>()).with("is_blocking", IS_BLOCKING);
     let statements = Statements {
@@ -86,32 +90,35 @@ fn pool_isolation(settings: &Settings, flavor: Flavor) -> Isolation {
     }
 }
 
-/// Finds the index of due messages by its columns, because a renamed table keeps the names of its indexes.
-async fn due_index_hint(
+/// Finds the indexes of due messages and of ordering keys by their columns, because a renamed table keeps their names.
+async fn index_hints(
     conn: &mut MySqlConnection,
     tables: &Tables,
     database: &str,
     findings: &mut Vec<Finding>,
-) -> sqlx::Result<Option<String>> {
-    const COLUMNS: [&str; 4] = ["status", "consumer_name", "is_retry", "next_attempt_at"];
+) -> sqlx::Result<[Option<String>; 2]> {
+    const DUE: [&str; 4] = ["status", "consumer_name", "is_retry", "next_attempt_at"];
+    const ORDER: [&str; 4] = ["ordering_key", "consumer_name", "status", "id"];
     let name = tables.name(TableKind::Messages);
     let Some(Ok(table)) = MySql::describe(conn, database, &[name]).await?.remove(name) else {
-        return Ok(None);
+        return Ok([None, None]);
     };
     let qualified = [database, name].map(MySql::quoted).join(".");
     let visible = visible_indexes(conn, &qualified, "TRUE").await?;
-    let matching = table.indexes.iter().filter(|index| index.parts == COLUMNS);
-    let index = matching
-        .map(|index| MySql::quoted(&index.name))
-        .find(|index| visible.contains(index));
-    if index.is_none() {
+    let hints = [DUE, ORDER].map(|columns| {
+        let matching = table.indexes.iter().filter(|index| index.parts == columns);
+        let mut names = matching.map(|index| MySql::quoted(&index.name));
+        let index = names.find(|index| visible.contains(index))?;
+        Some(format!("FORCE INDEX ({index})"))
+    });
+    if hints[0].is_none() {
         findings.push(Finding::warning(format!(
             "the table {name:?} has no visible index on ({}), so each poll reads all of its rows; create the one \
              that `inbox migrate --print` shows",
-            COLUMNS.join(", ")
+            DUE.join(", ")
         )));
     }
-    Ok(index.map(|index| format!("FORCE INDEX ({index})")))
+    Ok(hints)
 }
 
 /// Returns the database that holds the tables: the configured schema, or else the connection's database.
@@ -178,27 +185,11 @@ fn check_server(
             )));
         }
     }
-    let flush = settings.get("innodb_flush_log_at_trx_commit");
-    if let Some(flush) = flush.filter(|flush| !matches!(*flush, "1" | "3")) {
-        findings.push(Finding::warning(format!(
-            "innodb_flush_log_at_trx_commit = {flush}: a crash of the server can lose a commit after its message was \
-             acked; set it to 1"
-        )));
-    }
-    if settings.is_on("log_bin") {
-        let sync = settings.get("sync_binlog");
-        if let Some(sync) = sync.filter(|sync| *sync != "1" && !has_default_sync(settings, flavor))
-        {
-            findings.push(Finding::warning(format!(
-                "sync_binlog = {sync}: a crash of the server can lose a commit after its message was acked; set it to 1"
-            )));
-        }
-        if settings.get("binlog_format") == Some("STATEMENT") {
-            findings.push(Finding::cannot_write(
-                "binlog_format = STATEMENT: the server rejects writes at the isolation level READ COMMITTED; set it \
-                 to ROW or MIXED",
-            ));
-        }
+    if settings.is_on("log_bin") && settings.get("binlog_format") == Some("STATEMENT") {
+        findings.push(Finding::cannot_write(
+            "binlog_format = STATEMENT: the server rejects writes at the isolation level READ COMMITTED; set it to ROW \
+             or MIXED",
+        ));
     }
     let packet = settings.max_packet();
     if packet < SMALL_PACKET {
@@ -302,27 +293,39 @@ impl Replicating for MySql {
         statements: &Statements,
     ) -> sqlx::Result<Vec<Finding>> {
         let settings = Settings::read(conn, "VARIABLES").await?;
-        if !settings.is_on("log_bin") {
-            return Ok(Vec::new());
-        }
-        let mut findings = Vec::from_iter(check_replicas(conn, &settings).await?);
-        // With the value 3, InnoDB flushes the commit itself.
-        if has_default_sync(&settings, statements.flavor)
-            && settings.get("innodb_flush_log_at_trx_commit") != Some("3")
-        {
-            findings.push(Finding::lossy_commits(
-                "the binary log is on with sync_binlog = 0, so a power failure",
-                "set it to 1",
-            ));
+        let mut findings = check_flushes(&settings, statements.flavor);
+        if settings.is_on("log_bin") {
+            findings.extend(match check_replicas(conn, &settings).await {
+                Err(sqlx::Error::Database(error)) => {
+                    Some(Finding::failover_not_checked(error.message()))
+                }
+                checked => checked?,
+            });
         }
         Ok(findings)
     }
 }
 
-/// Returns `true` for MariaDB's default, which no operator has to choose. Its InnoDB leaves flushing a commit to the
-/// binary log, which by default is never flushed.
-fn has_default_sync(settings: &Settings, flavor: Flavor) -> bool {
-    flavor.is_mariadb && settings.get("sync_binlog") == Some("0")
+fn check_flushes(settings: &Settings, flavor: Flavor) -> Vec<Finding> {
+    let flush = settings.get("innodb_flush_log_at_trx_commit");
+    let of_innodb = flush.filter(|it| !matches!(*it, "1" | "3"));
+    let of_innodb =
+        of_innodb.map(|it| format!("innodb_flush_log_at_trx_commit = {it}, so a crash"));
+    // InnoDB leaves flushing a commit to the binary log. MariaDB's does it itself with the value 3, or if it holds that log.
+    let is_in_innodb = settings
+        .get("binlog_storage_engine")
+        .is_some_and(|it| it.eq_ignore_ascii_case("innodb"));
+    let relies_on_log =
+        settings.is_on("log_bin") && !is_in_innodb && !(flavor.is_mariadb && flush == Some("3"));
+    let of_log = settings
+        .get("sync_binlog")
+        .filter(|it| relies_on_log && *it != "1");
+    let of_log = of_log
+        .map(|it| format!("the binary log is on with sync_binlog = {it}, so a power failure"));
+    let events = of_innodb.into_iter().chain(of_log);
+    events
+        .map(|event| Finding::lossy_commits(&event, "set it to 1"))
+        .collect()
 }
 
 async fn check_replicas(
@@ -331,6 +334,15 @@ async fn check_replicas(
 ) -> sqlx::Result<Option<Finding>> {
     let status = Settings::read(conn, "GLOBAL STATUS").await?;
     let count = |name: &str| status.get(name)?.parse::<usize>().ok();
+    // Unlike the setting, the status turns off when replication falls back to asynchronous after a timeout.
+    let waits = ["source", "master"].into_iter().any(|role| {
+        status.is_on(&format!("Rpl_semi_sync_{role}_status"))
+            && settings.get(&format!("rpl_semi_sync_{role}_wait_point")) == Some("AFTER_SYNC")
+            && count(&format!("Rpl_semi_sync_{role}_clients")) > Some(0)
+    });
+    if waits {
+        return Ok(None);
+    }
     // Only MariaDB counts its replicas without a privilege.
     let replicas = match count("Slaves_connected") {
         Some(replicas) => replicas,
@@ -341,14 +353,8 @@ async fn check_replicas(
         let why = "a client reads the binary log, but has not registered as a replica";
         return Ok(Some(Finding::failover_not_checked(why)));
     }
-    // Unlike the setting, the status turns off when replication falls back to asynchronous after a timeout.
-    let waits = ["source", "master"].into_iter().any(|role| {
-        status.is_on(&format!("Rpl_semi_sync_{role}_status"))
-            && settings.get(&format!("rpl_semi_sync_{role}_wait_point")) == Some("AFTER_SYNC")
-            && count(&format!("Rpl_semi_sync_{role}_clients")) >= Some(replicas)
-    });
     let remedy = "use semisynchronous replication with the wait point AFTER_SYNC";
-    Ok((replicas > 0 && !waits).then(|| Finding::lossy_failover("all replicas", remedy)))
+    Ok((replicas > 0).then(|| Finding::lossy_failover("any replica", remedy)))
 }
 
 /// All settings or status variables, by name.

@@ -9,13 +9,14 @@ use sqlx::{MySql, MySqlPool};
 
 use super::dialect::{Statements, seconds};
 use super::early_reads::EarlyReads;
-use super::errors::number;
+use super::errors::{ER_WARNING_NOT_COMPLETE_ROLLBACK, number};
 use super::interrupt::Interrupt;
 use super::settings::{PoolSettings, table_wait};
 use crate::db::database::{Backend, Connecting};
 use crate::db::driver::begin::{Begin, MAX_LOCK_WAIT};
 use crate::db::driver::query::{
-    QueryResults, Row, begin_counted, check_depth, one_row, out_of_sync, read_only, run, unwind_to,
+    QueryResults, Row, all_rows, begin_counted, check_depth, one_row, out_of_sync, read_only, run,
+    unwind_to,
 };
 
 #[derive(Debug)]
@@ -96,6 +97,23 @@ impl Backend<MySql> {
         let commit =
             format!("{before}{separator}XA END {xid}; {no_limit}XA COMMIT {xid} ONE PHASE");
         self.end(&commit, next).await
+    }
+
+    /// Rolls back any open transaction, and returns the rows of the statements in `after`.
+    async fn roll_back_then(&mut self, after: &str) -> sqlx::Result<Vec<Row<MySql>>> {
+        unwind_to::<MySql>(self.tx.conn(), 1).await?;
+        check_depth(&self.tx)?;
+        let Some(xid) = self.state.transaction else {
+            return Ok(Vec::new());
+        };
+        let roll_back = format!("XA ROLLBACK {xid}{after}");
+        let both = format!("XA END {xid}; {roll_back}");
+        let ended = match self.end(&both, None).await {
+            // XA END fails after a deadlock or if it was already sent, and both are fine here.
+            Err((_, error)) if number(&error).is_some() => self.end(&roll_back, None).await,
+            ended => ended,
+        };
+        ended.map(|it| it.rows).map_err(|(_, error)| error)
     }
 
     /// Runs statements that end the open transaction. Then it restores the settings, except for those that `next`
@@ -217,19 +235,18 @@ impl Connecting for MySql {
     }
 
     async fn roll_back(backend: &mut Backend<Self>) -> sqlx::Result<()> {
-        unwind_to::<Self>(backend.tx.conn(), 1).await?;
-        check_depth(&backend.tx)?;
-        let Some(xid) = backend.state.transaction else {
-            return Ok(());
-        };
-        let roll_back = format!("XA ROLLBACK {xid}");
-        let both = format!("XA END {xid}; {roll_back}");
-        let ended = match backend.end(&both, None).await {
-            // XA END fails after a deadlock or if it was already sent, and both are fine here.
-            Err((_, error)) if number(&error).is_some() => backend.end(&roll_back, None).await,
-            ended => ended,
-        };
-        ended.map(drop).map_err(|(_, error)| error)
+        backend.roll_back_then("").await.map(drop)
+    }
+
+    async fn roll_back_handler(backend: &mut Backend<Self>) -> sqlx::Result<bool> {
+        // After a deadlock, the warning has come with the error of the handler's statement.
+        let mut warnings = all_rows::<Self>(backend.tx.conn(), "SHOW WARNINGS").await?;
+        warnings.extend(backend.roll_back_then("; SHOW WARNINGS").await?);
+        // The column is unsigned, and arrives as text.
+        let code = ER_WARNING_NOT_COMPLETE_ROLLBACK.to_string();
+        Ok(warnings
+            .iter()
+            .any(|it| it.text(1).is_ok_and(|it| it == code)))
     }
 
     fn interrupt(state: &State) -> Option<BoxFuture<'static, ()>> {

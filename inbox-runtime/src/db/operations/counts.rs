@@ -333,7 +333,7 @@ async fn backlog<Db: Dialect>(
     consumer: &str,
 ) -> sqlx::Result<(StoredBacklog, u64)> {
     let name = Db::text_literal(consumer);
-    let moving = one_row::<Db>(conn, select_moving::<Db>(&tables.messages, &name)).await?;
+    let moving = one_row::<Db>(conn, select_moving::<Db>(tables, &name)).await?;
     let blocked = one_row::<Db>(conn, select_blocked::<Db>(tables, &name)).await?;
     let backlog = StoredBacklog {
         due: MAX_COUNT.min(moving.integer("due_rows")?),
@@ -356,7 +356,8 @@ fn select_claimed(table: &str) -> String {
 /// ended counts too, because a key with a fast handler spends much of its time in that state. A head that was delayed
 /// does not, or the backlog would jump at each of its retries. Each ORDER BY selects an index: with only a LIMIT, the
 /// planner may prefer to scan the table.
-pub(in crate::db) fn select_moving<Db: Dialect>(table: &str, consumer: &str) -> String {
+pub(in crate::db) fn select_moving<Db: Dialect>(tables: &TableNames, consumer: &str) -> String {
+    let table = &tables.messages;
     let is_ours = format!("consumer_name = {consumer}");
     let is_due = Db::is_reached("next_attempt_at", Db::CURRENT_TIME);
     let [new, retries] = [0, 1].map(|is_retry| {
@@ -367,7 +368,7 @@ pub(in crate::db) fn select_moving<Db: Dialect>(table: &str, consumer: &str) -> 
     });
     let (claimed, followers) = (
         select_claimed(table),
-        followers::<Db>(table, consumer, MAX_COUNT),
+        followers::<Db>(tables, consumer, MAX_COUNT),
     );
     format!(
         "WITH due AS ({new} UNION ALL {retries}), \
@@ -390,7 +391,7 @@ pub(in crate::db) fn select_blocked<Db: Dialect>(tables: &TableNames, consumer: 
              SELECT ordering_key FROM {table} WHERE status = {Stopped}{is_ours} LIMIT {MAX_COUNT}) AS dead), \
          behind AS (SELECT next_attempt_at FROM blocking AS head CROSS JOIN {followers} LIMIT {MAX_COUNT}) \
          SELECT count(*) AS found, (SELECT count(*) FROM behind) AS blocked_rows FROM retrying",
-        retrying = select_retrying(tables, &is_ours, MAX_COUNT),
-        followers = followers::<Db>(table, consumer, MAX_COUNT),
+        retrying = select_retrying::<Db>(tables, &is_ours, MAX_COUNT),
+        followers = followers::<Db>(tables, consumer, MAX_COUNT),
     )
 }

@@ -1,4 +1,4 @@
-//! Keeps the tables closed to everyone, and to the roles that hosts such as Supabase offer over HTTP.
+//! Keeps the tables closed to everyone, and to the roles that hosts such as Supabase and Neon offer over HTTP.
 
 use inbox_core::__internal::Backend as _;
 use inbox_core::schema::{TableKind, Tables};
@@ -11,7 +11,7 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::startup::inspect::Finding;
 
 /// Selects those roles. An application that connects as one of them needs its privileges.
-const WEB_ROLES: &str = "SELECT rolname FROM pg_roles WHERE rolname IN ('anon', 'authenticated') AND rolname <> current_user";
+const WEB_ROLES: &str = "SELECT rolname FROM pg_roles WHERE rolname IN ('anon', 'anonymous', 'authenticated') AND rolname <> current_user";
 
 /// Returns the quoted names of all tables.
 pub(super) fn quoted(tables: &Tables, kinds: &[TableKind]) -> Vec<String> {

@@ -191,7 +191,7 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     let keys = group.kept_keys();
     let heads = (!keys.is_empty()).then(|| {
         let keys = texts(keys.iter().copied().map(Some));
-        pipeline.execute_by_index(Prepared::Head, format_args!("{keys},{consumer}"))
+        pipeline.execute_by_index(Prepared::Head, format_args!("{consumer},{keys}"))
     });
     // Prepare the fence before the handler runs. If the handler drops the prepared statements, its own fence then fails
     // instead of the next claim.

@@ -1,7 +1,9 @@
 //! PostgreSQL's SQL dialect, and the session settings that were read at startup.
 
+use std::sync::Arc;
 use std::sync::LazyLock;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use sqlx::Postgres;
@@ -9,6 +11,7 @@ use sqlx::Postgres;
 use super::access;
 use super::citus::statements::Citus;
 use super::procedure::{self, Procedure};
+use super::{errors, pooler};
 use crate::db::driver::begin::{IDLE_MARGIN, MAX_LOCK_WAIT};
 use crate::db::driver::dialect::{Dialect, WaitLimit};
 use crate::db::driver::table_names::TableNames;
@@ -85,15 +88,42 @@ pub(crate) struct Statements {
     /// The server's `server_version_num`.
     pub(super) version: i64,
     pub(super) behind_pooler: bool,
-    /// `None` unless the inbox is behind a pooler.
+    /// `None` if the inbox has started behind a pooler, or behind a proxy that hides one.
+    pub(super) later_pooler: Option<LaterPooler>,
+    /// Set in the statements of a [`LaterPooler`].
+    pub(super) unchecked_cache: Option<pooler::UncheckedCache>,
+    /// `None` unless the inbox has started behind a pooler.
     pub(super) procedure: Option<Procedure>,
     /// Can become `true` while the inbox runs, and then stays so.
-    pub(super) waits_for_standbys: AtomicBool,
+    pub(super) waits_for_standbys: Arc<AtomicBool>,
     /// `None` unless the database has the extension.
     pub(super) citus: Option<Citus>,
 }
 
+/// What an inbox with direct connections needs if its database's address moves to a pooler.
+#[derive(Debug)]
+pub(super) struct LaterPooler {
+    /// Precedes the settings of each session.
+    pub(super) unless_pooled: String,
+    pub(super) statements: Arc<Statements>,
+    /// Stays `true`, because those statements work on a direct connection too.
+    pub(super) has_appeared: AtomicBool,
+}
+
 impl Statements {
+    /// Switches to the pooler's statements if this is the error of [`LaterPooler::unless_pooled`].
+    pub(super) fn notice_pooler(&self, error: &sqlx::Error) {
+        if let Some(later) = &self.later_pooler
+            && errors::sqlstate(error) == Some(errors::UNDEFINED_OBJECT)
+            && !later.has_appeared.swap(true, Relaxed)
+        {
+            tracing::warn!(
+                "the pool now connects through a pooler, so the inbox works as it does with \
+                 `.behind_transaction_pooler()`; add that call"
+            );
+        }
+    }
+
     /// Returns `true` if COMMIT AND CHAIN can replace a BEGIN.
     ///
     /// After an unreleased savepoint, older servers may pass on the modes of another transaction. Citus forwards the
@@ -157,6 +187,24 @@ impl Dialect for Postgres {
 
     fn is_behind_pooler(statements: &Statements) -> bool {
         statements.behind_pooler
+    }
+
+    fn in_force(statements: &Arc<Statements>) -> &Arc<Statements> {
+        let later = statements
+            .later_pooler
+            .as_ref()
+            .filter(|it| it.has_appeared.load(Relaxed));
+        later.map_or(statements, |it| &it.statements)
+    }
+
+    async fn check_connection(
+        conn: &mut sqlx::PgConnection,
+        statements: &Statements,
+    ) -> sqlx::Result<()> {
+        match &statements.unchecked_cache {
+            Some(cache) => pooler::check_cache(conn, cache).await,
+            None => Ok(()),
+        }
     }
 
     fn wait_limit(statements: &Statements) -> WaitLimit {

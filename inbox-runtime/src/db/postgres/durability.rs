@@ -36,20 +36,20 @@ const REPLICATION: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()
      FROM (SELECT) AS one LEFT JOIN pg_stat_replication ON replay_lsn IS NOT NULL \
      AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
 
-/// Finds the physical standbys that a commit does not wait for.
+/// Finds the physical standbys, and whether a commit waits for one of them. A failover is meant to choose that one.
 ///
-/// A role without the privilege sees every client, but not its state. It knows that none is synchronous if the settings
-/// name none, and can tell backups only by their names and their progress.
-const ASYNCHRONOUS: &str = "SELECT \
-         string_agg(format('`%s`', application_name), ', ' ORDER BY application_name) \
-             FILTER (WHERE waits_for_none OR sync_state NOT IN ('sync', 'quorum')) AS names, \
-         count(*) - count(state) AS hidden, quote_ident(current_user) AS role \
-     FROM pg_stat_replication, (SELECT current_setting('synchronous_standby_names') = '' \
-         OR current_setting('synchronous_commit') IN ('off', 'local')) AS settings (waits_for_none) \
+/// Any role sees that a logical client has a database. One without the privilege sees no client's state, and can tell
+/// backups only by their names and their progress. It knows that none is synchronous if the settings name none.
+const STANDBYS: &str = "SELECT string_agg(format('`%s`', application_name), ', ' ORDER BY application_name) AS names, \
+         count(*) FILTER (WHERE sync_state IN ('sync', 'quorum')) AS synchronous, \
+         count(*) - count(state) AS hidden, quote_ident(current_user) AS role, \
+         (current_setting('synchronous_standby_names') = '' \
+             OR current_setting('synchronous_commit') IN ('off', 'local'))::int AS waits_for_none \
+     FROM pg_stat_replication \
      WHERE CASE WHEN state IS NOT NULL THEN replay_lsn IS NOT NULL \
              ELSE application_name !~ '^(pg_basebackup|pg_receivewal|barman_)' \
                  AND pid NOT IN (SELECT pid FROM pg_stat_progress_basebackup) END \
-         AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical')";
+         AND pid IN (SELECT pid FROM pg_stat_activity WHERE datid IS NULL)";
 
 impl Replicating for Postgres {
     const HAS_BARRIER: bool = true;
@@ -102,23 +102,29 @@ impl Replicating for Postgres {
             let why = "the standbys of Citus nodes are not visible; use synchronous replication on every node";
             return Ok(vec![Finding::failover_not_checked(why)]);
         }
-        let standbys = one_row::<Self>(conn, ASYNCHRONOUS).await?;
+        let standbys = one_row::<Self>(conn, STANDBYS).await?;
+        let Some(names) = standbys.optional_text("names")? else {
+            return Ok(Vec::new());
+        };
         let grant = format!(
             "run `GRANT pg_read_all_stats TO {}`",
             standbys.text("role")?
         );
-        let is_hidden = standbys.flag("hidden")?;
-        let Some(names) = standbys.optional_text("names")? else {
-            return Ok(Vec::from_iter(
-                is_hidden.then(|| Finding::failover_not_checked(&grant)),
-            ));
-        };
-        let mut remedy = format!("set `.durability(Durability::standbys(1))` for {exposed}");
-        if is_hidden {
-            remedy += &format!(" and {grant}");
-        }
-        let standbys = format!("the standbys {names}");
-        Ok(vec![Finding::lossy_failover(&standbys, &remedy)])
+        Ok(Vec::from_iter(
+            match (standbys.flag("waits_for_none")?, standbys.flag("hidden")?) {
+                // Waiting for a client that is no standby would keep every message from its ack.
+                (true, true) => Some(Finding::lossy_failover(
+                    &format!("{names}, which may be standbys"),
+                    &format!("{grant} to let the inbox find out"),
+                )),
+                (false, true) => Some(Finding::failover_not_checked(&grant)),
+                (false, false) if standbys.flag("synchronous")? => None,
+                (_, false) => Some(Finding::lossy_failover(
+                    &format!("the standbys {names}"),
+                    &format!("set `.durability(Durability::standbys(1))` for {exposed}"),
+                )),
+            },
+        ))
     }
 
     async fn replication(

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use inbox_core::__internal::{Backend as _, Isolation};
@@ -12,12 +13,13 @@ use super::citus::layout::Layout;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
 use super::citus::{nodes, objects};
 use super::dialect::{
-    CHECK_CONNECTION, INDEX_PLANS, LIMIT_WAITS, PostgresSql, SQL_FILES, Statements, timeouts,
+    CHECK_CONNECTION, INDEX_PLANS, LIMIT_WAITS, LaterPooler, PostgresSql, SQL_FILES, Statements,
+    timeouts,
 };
 use super::guards::{FLUSH_COMMIT, READ_ONLY, unless_read_only};
 use super::literals::text;
 use super::procedure::Procedure;
-use super::{durability, partitions};
+use super::{durability, partitions, pooler};
 use crate::db::driver::begin::IDLE_MARGIN;
 use crate::db::driver::dialect::syntax;
 use crate::db::driver::query::{Query, all_rows, one_row, run};
@@ -74,118 +76,174 @@ pub(super) async fn inspect(
         durability::ignore_weaker_session(&mut tx).await?;
     }
     let set_by_pool = set_by_pool(&mut tx).await?;
-    let pool_value = |name| set_by_pool.get(name).map(String::as_str);
     let isolation = pool_isolation(&mut tx, options.behind_pooler).await?;
     let mut procedure = None;
     if options.runs_handlers && options.behind_pooler && layout.is_none() {
-        let lock_timeout = text(pool_value("lock_timeout")).to_string();
+        let lock_timeout = text(set_by_pool.get("lock_timeout").map(String::as_str)).to_string();
         procedure = Procedure::find(&mut tx, &names, &lock_timeout).await?;
     }
+    let witness = match options.behind_pooler {
+        true => None,
+        false => pooler::find_witness(&mut tx).await?,
+    };
     // This comes last, because an error aborts the transaction.
     let (name, value) = CHECK_CONNECTION;
     let probe = run::<Postgres>(&mut tx, format!("SET LOCAL {name} = {value}")).await;
     tx.rollback().await?;
 
     settings.check(options, layout.is_some(), &mut findings);
-    let idle = options.max_handler.saturating_add(IDLE_MARGIN);
-    let worker_timeouts = timeouts(options.claim_timeout, idle.min(settings.idle_limit));
-    let timeout_texts = worker_timeouts.map(|(name, ms)| (name, ms.to_string()));
-    let restore_locally = |name| match pool_value(name) {
-        Some(value) => format!("SET LOCAL {name} = {}", text(value)),
-        None => format!("SET LOCAL {name} = DEFAULT"),
+    let found = Found {
+        options,
+        names,
+        has_citus: layout.is_some(),
+        is_distributed,
+        settings,
+        set_by_pool,
+        checks_connection: probe.is_ok(),
+        waits_for_standbys: Arc::new(options.waits_for_standbys.into()),
     };
-    let limits = timeout_texts.iter().map(|(name, ms)| (*name, &**ms));
-    let limits = limits.chain(probe.is_ok().then_some(CHECK_CONNECTION));
-    let (set_for_worker, set_for_pool) = if options.behind_pooler {
-        // These also replace `guard`, because any client may have changed the session.
-        let citus = layout.is_some().then_some(GUARD);
-        let guarded = [("role", &*settings.role), ("client_encoding", "UTF8")];
-        let all = citus.into_iter().chain(guarded).chain(limits);
-        let set = all.map(|(name, value)| format!("SET LOCAL {name} = {}", text(value)));
-        let set = set.chain([restore_locally("synchronous_commit")]);
-        (set.collect(), Vec::new())
-    } else {
-        let set_and_restore = |(name, value)| {
-            let set = |value: &str| format!("SET {name} = {}", text(value));
-            let restore = pool_value(name).map_or_else(|| format!("RESET {name}"), set);
-            (set(value), restore)
-        };
-        [READ_ONLY]
-            .into_iter()
-            .chain(limits)
-            .map(set_and_restore)
-            .unzip()
-    };
-
-    let role = text(&*settings.role).to_string();
-    let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
-    let functions = objects::functions(&names.plain);
-    let and_lock = probe.is_err().then_some(", pg_try_advisory_xact_lock($6)");
-    let stronger_level = durability::stronger_level();
-    let is_local = options.behind_pooler.to_string();
-    let citus_guard = format!(", set_config('{}', '{}', {is_local})", GUARD.0, GUARD.1);
-    let unless_read_only = unless_read_only(options.behind_pooler, pool_value(READ_ONLY.0));
-    // A claim on a worker node gives the coordinator's transaction no id.
-    let may_have_won = match is_distributed {
-        true => "TRUE",
-        false => "pg_current_xact_id_if_assigned() IS NOT NULL",
-    };
-    // Citus would not pass the setting on to its worker nodes.
-    let compress = match settings.may_use_lz4 && layout.is_none() {
-        true => "set_config('default_toast_compression', 'lz4', true) IS NOT NULL",
-        false => "TRUE",
-    };
-    let mut files = SqlFiles::new(SQL_FILES, &names, syntax::<Postgres>())
-        .with("is_blocking", IS_BLOCKING)
-        .with("may_have_won", may_have_won)
-        .with("unless_read_only", &unless_read_only)
-        .with("flush_commit", FLUSH_COMMIT)
-        .with("role", &role)
-        .with("compress", compress)
-        .with("is_local", &is_local)
-        .with("stronger_level", &stronger_level)
-        .with("and_lock", and_lock.unwrap_or_default());
-    for (name, value) in restored.iter().chain(&functions) {
-        files = files.with(name, value);
+    let mut statements = found.statements(options.behind_pooler)?;
+    // It does not take the lock of `and_lock`.
+    statements.procedure = procedure.filter(|_| probe.is_ok());
+    if let Some(witness) = witness {
+        statements.later_pooler = Some(LaterPooler {
+            unless_pooled: pooler::unless_pooled(&witness),
+            statements: Arc::new(Statements {
+                unchecked_cache: Some(pooler::UncheckedCache {
+                    witness,
+                    has_passed: AtomicBool::new(false),
+                }),
+                ..found.statements(true)?
+            }),
+            has_appeared: AtomicBool::new(false),
+        });
     }
-    files = match layout {
-        Some(_) => files
-            .extended(CLUSTER_SQL)
-            .with("citus_guard", &citus_guard),
-        None => files.with("citus_guard", ""),
-    };
-    if is_distributed {
-        files = files.extended(DISTRIBUTED_SQL);
-    }
-    let first_row = files.template("first_row")?.fill(&[("consumer", "$1")]);
-    let files = files.with("first_row", &first_row);
     Ok(Inspection {
         findings,
         isolation,
-        statements: Arc::new(Statements {
-            sql: PostgresSql::load(&files)?,
-            shared_sql: SharedSql::load(&files)?,
-            citus: layout.map(|_| Citus::load(&files)).transpose()?,
-            tables: names,
-            set_for_worker,
-            set_for_pool,
-            checks_connection: probe.is_ok(),
-            synchronous_commit: pool_value("synchronous_commit")
-                .map_or(settings.synchronous_commit, str::to_owned),
-            idle_limit: settings.idle_limit,
-            worker_timeouts,
-            version: settings.version,
-            restore_plans: INDEX_PLANS.map(|(name, _)| restore_locally(name)),
-            behind_pooler: options.behind_pooler,
-            // It does not take the lock of `and_lock`.
-            procedure: procedure.filter(|_| probe.is_ok()),
-            waits_for_standbys: options.waits_for_standbys.into(),
-        }),
+        statements: Arc::new(statements),
         max_payload: (
             (1 << 29) - STATEMENT_OVERHEAD,
             "the largest value that can be read as text",
         ),
     })
+}
+
+/// The results of the inspection that the statements depend on.
+struct Found<'a> {
+    options: &'a InspectOptions,
+    names: TableNames,
+    has_citus: bool,
+    is_distributed: bool,
+    settings: Settings,
+    set_by_pool: HashMap<String, String>,
+    checks_connection: bool,
+    waits_for_standbys: Arc<AtomicBool>,
+}
+
+impl Found<'_> {
+    fn statements(&self, behind_pooler: bool) -> sqlx::Result<Statements> {
+        let Self {
+            options,
+            names,
+            settings,
+            ..
+        } = self;
+        let pool_value = |name| self.set_by_pool.get(name).map(String::as_str);
+        let idle = options.max_handler.saturating_add(IDLE_MARGIN);
+        let worker_timeouts = timeouts(options.claim_timeout, idle.min(settings.idle_limit));
+        let timeout_texts = worker_timeouts.map(|(name, ms)| (name, ms.to_string()));
+        let restore_locally = |name| match pool_value(name) {
+            Some(value) => format!("SET LOCAL {name} = {}", text(value)),
+            None => format!("SET LOCAL {name} = DEFAULT"),
+        };
+        let limits = timeout_texts.iter().map(|(name, ms)| (*name, &**ms));
+        let limits = limits.chain(self.checks_connection.then_some(CHECK_CONNECTION));
+        let (set_for_worker, set_for_pool) = if behind_pooler {
+            // These also replace `guard`, because any client may have changed the session.
+            let citus = self.has_citus.then_some(GUARD);
+            let guarded = [("role", &*settings.role), ("client_encoding", "UTF8")];
+            let all = citus.into_iter().chain(guarded).chain(limits);
+            let set = all.map(|(name, value)| format!("SET LOCAL {name} = {}", text(value)));
+            let set = set.chain([restore_locally("synchronous_commit")]);
+            (set.collect(), Vec::new())
+        } else {
+            let set_and_restore = |(name, value)| {
+                let set = |value: &str| format!("SET {name} = {}", text(value));
+                let restore = pool_value(name).map_or_else(|| format!("RESET {name}"), set);
+                (set(value), restore)
+            };
+            [READ_ONLY]
+                .into_iter()
+                .chain(limits)
+                .map(set_and_restore)
+                .unzip()
+        };
+
+        let role = text(&*settings.role).to_string();
+        let restored = RESTORED.map(|name| (name, text(pool_value(name)).to_string()));
+        let functions = objects::functions(&names.plain);
+        let and_lock = (!self.checks_connection).then_some(", pg_try_advisory_xact_lock($6)");
+        let stronger_level = durability::stronger_level();
+        let is_local = behind_pooler.to_string();
+        let citus_guard = format!(", set_config('{}', '{}', {is_local})", GUARD.0, GUARD.1);
+        let unless_read_only = unless_read_only(behind_pooler, pool_value(READ_ONLY.0));
+        // A claim on a worker node gives the coordinator's transaction no id.
+        let may_have_won = match self.is_distributed {
+            true => "TRUE",
+            false => "pg_current_xact_id_if_assigned() IS NOT NULL",
+        };
+        // Citus would not pass the setting on to its worker nodes.
+        let compress = match settings.may_use_lz4 && !self.has_citus {
+            true => "set_config('default_toast_compression', 'lz4', true) IS NOT NULL",
+            false => "TRUE",
+        };
+        let mut files = SqlFiles::new(SQL_FILES, names, syntax::<Postgres>())
+            .with("is_blocking", IS_BLOCKING)
+            .with("may_have_won", may_have_won)
+            .with("unless_read_only", &unless_read_only)
+            .with("flush_commit", FLUSH_COMMIT)
+            .with("role", &role)
+            .with("compress", compress)
+            .with("is_local", &is_local)
+            .with("stronger_level", &stronger_level)
+            .with("and_lock", and_lock.unwrap_or_default());
+        for (name, value) in restored.iter().chain(&functions) {
+            files = files.with(name, value);
+        }
+        files = match self.has_citus {
+            true => files
+                .extended(CLUSTER_SQL)
+                .with("citus_guard", &citus_guard),
+            false => files.with("citus_guard", ""),
+        };
+        if self.is_distributed {
+            files = files.extended(DISTRIBUTED_SQL);
+        }
+        let first_row = files.template("first_row")?.fill(&[("consumer", "$1")]);
+        let files = files.with("first_row", &first_row);
+        Ok(Statements {
+            sql: PostgresSql::load(&files)?,
+            shared_sql: SharedSql::load(&files)?,
+            citus: self.has_citus.then(|| Citus::load(&files)).transpose()?,
+            tables: names.clone(),
+            set_for_worker,
+            set_for_pool,
+            checks_connection: self.checks_connection,
+            synchronous_commit: pool_value("synchronous_commit")
+                .unwrap_or(&settings.synchronous_commit)
+                .to_owned(),
+            idle_limit: settings.idle_limit,
+            worker_timeouts,
+            version: settings.version,
+            restore_plans: INDEX_PLANS.map(|(name, _)| restore_locally(name)),
+            behind_pooler,
+            later_pooler: None,
+            unchecked_cache: None,
+            procedure: None,
+            waits_for_standbys: Arc::clone(&self.waits_for_standbys),
+        })
+    }
 }
 
 /// Behind a pooler, another client may have lowered the level of this session, so the configured one counts too.
@@ -225,7 +283,8 @@ struct Settings {
     client_encoding: String,
     in_recovery: bool,
     synchronous_commit: String,
-    fsync: String,
+    /// Neon turns `fsync` off, because its safekeepers make commits durable.
+    skips_fsync: bool,
     prepared_transactions: i64,
     idle_limit: Duration,
     role: String,
@@ -239,7 +298,8 @@ impl Settings {
             "SELECT current_setting('server_version_num')::bigint AS version, \
              current_setting('server_encoding') AS encoding, current_setting('client_encoding') AS client_encoding, \
              pg_is_in_recovery()::int AS in_recovery, current_setting('synchronous_commit') AS synchronous_commit, \
-             current_setting('fsync') AS fsync, \
+             (current_setting('fsync') = 'off' AND current_setting('neon.timeline_id', true) IS NULL)::int \
+                 AS skips_fsync, \
              current_setting('max_prepared_transactions')::bigint AS prepared_transactions, \
              (SELECT setting::bigint FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout') AS idle_ms, \
              (SELECT count(*) FROM pg_settings WHERE name = 'default_toast_compression' AND source = 'default' \
@@ -254,7 +314,7 @@ impl Settings {
             client_encoding: row.text("client_encoding")?,
             in_recovery: row.flag("in_recovery")?,
             synchronous_commit: row.text("synchronous_commit")?,
-            fsync: row.text("fsync")?,
+            skips_fsync: row.flag("skips_fsync")?,
             prepared_transactions: row.integer("prepared_transactions")?,
             idle_limit: match idle {
                 0 => Duration::MAX,
@@ -291,7 +351,7 @@ impl Settings {
                 "the server is a standby in recovery, but the inbox must write; connect the pool to the primary",
             ));
         }
-        if self.fsync == "off" {
+        if self.skips_fsync {
             findings.push(Finding::warning(
                 "fsync = off: a power failure can lose a commit after its message was acked; set it to on",
             ));

@@ -2,6 +2,10 @@
 //!
 //! The probes leave nothing on a session, because it may be another program's next.
 
+use std::io;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
 use futures_util::FutureExt as _;
 use sqlx::{Connection as _, PgConnection, PgPool, Postgres};
 
@@ -14,6 +18,57 @@ use crate::db::driver::query::{Query, one_row};
 const FIND_OWN_NAME: &str = "SELECT 1 FROM pg_prepared_statements \
      WHERE starts_with(name, 'sqlx_') AND statement = current_query()";
 
+const CACHE_PROBLEM: &str = "the pool caches prepared statements, which its transaction pooler does not support; set \
+     `.statement_cache_capacity(0)` in the pool's connect options, or `max_prepared_statements` in PgBouncer 1.21 or \
+     later";
+
+/// Returns the name of a setting that the server has from this connection's own startup message, if there is one.
+///
+/// A pooler starts its sessions itself, and then uses SET for its clients. So one connection shows the difference.
+pub(super) async fn find_witness(conn: &mut PgConnection) -> sqlx::Result<Option<String>> {
+    // A pooler can be configured to send the later ones.
+    let select = "SELECT (SELECT name FROM unnest(ARRAY['extra_float_digits', 'DateStyle', 'TimeZone']) \
+         WITH ORDINALITY AS sent (name, rank) JOIN pg_settings USING (name) WHERE source = 'client' \
+         ORDER BY rank LIMIT 1)";
+    one_row::<Postgres>(conn, select).await?.optional_text(0)
+}
+
+/// Returns a statement that fails with `undefined_object` behind a pooler. Reading `pg_settings` is slow, so it
+/// marks a direct session, which then needs no second look.
+pub(super) fn unless_pooled(witness: &str) -> String {
+    format!(
+        "SELECT CASE WHEN current_setting('inbox.is_direct', true) = 'on' THEN '' \
+         WHEN (SELECT source FROM pg_settings WHERE name = '{witness}') = 'client' \
+             THEN set_config('inbox.is_direct', 'on', false) \
+         ELSE current_setting('inbox.a_pooler_has_appeared') END"
+    )
+}
+
+/// The statement cache of a pool that has not started behind a pooler.
+#[derive(Debug)]
+pub(super) struct UncheckedCache {
+    /// The result of [`find_witness`] at the start.
+    pub(super) witness: String,
+    pub(super) has_passed: AtomicBool,
+}
+
+/// Fails like an outage for as long as the pool cannot work behind a pooler that has appeared.
+pub(super) async fn check_cache(
+    conn: &mut PgConnection,
+    unchecked: &UncheckedCache,
+) -> sqlx::Result<()> {
+    // The address may have moved back, and a direct connection shows nothing about the pooler.
+    if !unchecked.has_passed.load(Relaxed)
+        && find_witness(conn).boxed().await?.as_ref() != Some(&unchecked.witness)
+    {
+        if leaks_statements(conn).boxed().await? {
+            return Err(io::Error::other(CACHE_PROBLEM).into());
+        }
+        unchecked.has_passed.store(true, Relaxed);
+    }
+    Ok(())
+}
+
 pub(super) async fn check(pool: &PgPool, is_expected: bool) -> sqlx::Result<()> {
     let mut conn = Checkout::with_own_limits(pool).await?;
     let problem = if !shares_sessions(conn.get(), pool).await? {
@@ -24,11 +79,7 @@ pub(super) async fn check(pool: &PgPool, is_expected: bool) -> sqlx::Result<()> 
              `.behind_transaction_pooler()`, connect directly, or use session mode",
         )
     } else {
-        leaks_statements(conn.get()).await?.then_some(
-            "the pool caches prepared statements, which its transaction pooler does not support; set \
-             `.statement_cache_capacity(0)` in the pool's connect options, or `max_prepared_statements` in \
-             PgBouncer 1.21 or later",
-        )
+        leaks_statements(conn.get()).await?.then_some(CACHE_PROBLEM)
     };
     conn.finish().await?;
     problem.map_or(Ok(()), |text| Err(sqlx::Error::Configuration(text.into())))

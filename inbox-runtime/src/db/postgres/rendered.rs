@@ -109,7 +109,7 @@ fn statements() -> Vec<(&'static str, String)> {
         ),
         (
             "`select_moving` counts the due and running messages",
-            select_moving::<Postgres>(&tables.messages, name),
+            select_moving::<Postgres>(tables, name),
         ),
         (
             "`select_blocked` counts the blocked keys and their messages",

@@ -38,10 +38,11 @@ impl Connecting for Postgres {
     type State = State;
 
     async fn prepare(
-        tx: WorkerTx<Self>,
+        mut tx: WorkerTx<Self>,
         statements: Arc<Statements>,
         pool: &PgPool,
     ) -> sqlx::Result<Backend<Self>> {
+        Self::check_connection(tx.conn(), &statements).await?;
         let interrupt = (!statements.checks_connection).then(|| Interrupt::new(pool.clone()));
         let mut backend = Backend {
             tx,
@@ -53,7 +54,15 @@ impl Connecting for Postgres {
         if pipeline.statements.behind_pooler {
             pipeline.extend([BEGIN_TO_READ, UNLESS_FROZEN]);
         } else {
-            pipeline.extend(["BEGIN", UNLESS_FROZEN]);
+            pipeline.push("BEGIN");
+            pipeline.extend(
+                pipeline
+                    .statements
+                    .later_pooler
+                    .as_ref()
+                    .map(|it| &it.unless_pooled),
+            );
+            pipeline.push(UNLESS_FROZEN);
             pipeline.extend(&pipeline.statements.set_for_worker);
             pipeline.push(pipeline.statements.sql.guard.text());
             pipeline.extend(["COMMIT", BEGIN_TO_READ]);
@@ -61,6 +70,7 @@ impl Connecting for Postgres {
         after_begin(&mut pipeline);
         let setup = pipeline.into_text();
         let begun = begin_counted::<Self>(backend.tx.conn(), setup).await;
+        let begun = begun.inspect_err(|error| backend.statements.notice_pooler(error));
         begun.map_err(|error| match sqlstate(&error) {
             Some(DIVISION_BY_ZERO) => read_only(),
             _ => error,

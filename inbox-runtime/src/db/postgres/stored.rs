@@ -18,7 +18,6 @@ use crate::db::driver::lock::locking;
 use crate::db::driver::query::{Query, all_rows, run};
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{ClaimKey, ExistingClaim};
-use crate::db::tables::stored::lease::Nonce;
 use crate::db::tables::stored::order::order_lock;
 use crate::db::tables::stored::{
     FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredKey, StoredRows,
@@ -86,7 +85,7 @@ impl Storing for Postgres {
         terms: &LeaseTerms<'_>,
     ) -> sqlx::Result<Vec<LeasedMessage>> {
         let taken = terms.subscriptions;
-        let (consumer, worker, nonce) = (text(&*taken.consumer), text(terms.worker), Nonce::new());
+        let (consumer, worker, nonce) = (text(&*taken.consumer), text(terms.worker), terms.nonce);
         let (limit, duration) = (terms.limit, terms.duration.as_micros());
         let is_retry = u8::from(terms.is_retry);
         let (time, id) = (terms.from.time, terms.from.row);
@@ -115,7 +114,7 @@ impl Storing for Postgres {
         results
             .rows_of(lease)
             .iter()
-            .map(|row| LeasedMessage::read(row, terms, nonce))
+            .map(|row| LeasedMessage::read(row, &taken.consumer, terms.is_retry, nonce))
             .collect()
     }
 
@@ -154,6 +153,13 @@ impl Storing for Postgres {
         let own = PgPoolOptions::new().connect_lazy_with((*pool.connect_options()).clone());
         let mut listener = PgListener::connect_with(&own).await?;
         listener.eager_reconnect(false);
+        if let Some(later) = &statements.later_pooler {
+            let checking =
+                sqlx::raw_sql(AssertSqlSafe(later.unless_pooled.clone())).execute(&mut listener);
+            checking
+                .await
+                .inspect_err(|error| statements.notice_pooler(error))?;
+        }
         let stored = channel(&statements.tables.messages);
         // This name has no schema, because an application's transaction does not know it.
         let outbox = channel(statements.tables.plain.name(TableKind::Outbox));

@@ -43,6 +43,12 @@ impl Storage for Sqlite {
         UNION ALL SELECT 'ignore_check_constraints' FROM pragma_ignore_check_constraints WHERE ignore_check_constraints
         UNION ALL SELECT 'locking_mode = exclusive' FROM pragma_locking_mode WHERE locking_mode = 'exclusive'";
 
+    async fn commits_of_others(conn: &mut sqlx::SqliteConnection) -> sqlx::Result<i64> {
+        crate::db::driver::query::one_row::<Self>(conn, "PRAGMA data_version")
+            .await?
+            .integer(0)
+    }
+
     async fn migrate(
         conn: &mut SqliteConnection,
         tables: &Tables,

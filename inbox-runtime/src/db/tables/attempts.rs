@@ -49,23 +49,34 @@ impl<Db: Dialect> AttemptRows<'_, Db> {
     /// Returns the time since a message's first failure. Its row must exist.
     pub(crate) async fn failing_for(self, key: ClaimKey<'_>) -> sqlx::Result<Duration> {
         let select = key.query::<Db>(self.select(&age::<Db>("first_failed_at"), ""));
-        select.one(self.conn).await?.age(0)
+        select.uncached().one(self.conn).await?.age(0)
     }
 
     /// Returns the text of a message's last counted failure. Its row must exist.
     pub(crate) async fn last_failure(self, key: ClaimKey<'_>) -> sqlx::Result<FailureText> {
         let select = key.query::<Db>(self.select("last_failure", Db::WITHOUT_SNAPSHOT));
-        Ok(FailureText::new(select.one(self.conn).await?.failure(0)?))
+        Ok(FailureText::new(
+            select.uncached().one(self.conn).await?.failure(0)?,
+        ))
     }
 
     /// Decrements the count of starts, and deletes the row if both counts reach zero.
     pub(in crate::db) async fn forget_start(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         let table = self.table;
         let delete = format!("DELETE FROM {table} WHERE {BY_KEY} AND attempts = 0 AND starts <= 1");
-        if key.query::<Db>(delete).execute(self.conn).await? == 0 {
+        if key
+            .query::<Db>(delete)
+            .uncached()
+            .execute(self.conn)
+            .await?
+            == 0
+        {
             let update =
                 format!("UPDATE {table} SET starts = starts - 1 WHERE {BY_KEY} AND starts > 0");
-            key.query::<Db>(update).execute(self.conn).await?;
+            key.query::<Db>(update)
+                .uncached()
+                .execute(self.conn)
+                .await?;
         }
         Ok(())
     }
@@ -73,9 +84,10 @@ impl<Db: Dialect> AttemptRows<'_, Db> {
     /// Deletes a message's counts.
     pub(in crate::db) async fn forget(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
         let delete = key.query::<Db>(format!("DELETE FROM {} WHERE {BY_KEY}", self.table));
-        delete.execute(self.conn).await.map(drop)
+        delete.uncached().execute(self.conn).await.map(drop)
     }
 
+    /// Do not cache this. The table is usually empty, and a plan made for that reads all of it during an outage.
     fn select(&self, columns: &str, lock: &str) -> String {
         format!("SELECT {columns} FROM {} WHERE {BY_KEY} {lock}", self.table)
     }

@@ -346,8 +346,7 @@ impl<'a> Claims<'a> {
             let head = match MessageStatus::parse(&row.text(1)?) {
                 _ if row.flag(2)? => Head::Failed,
                 Some(MessageStatus::Stopped) => Head::Failed,
-                Some(MessageStatus::Processing) => Head::Leased,
-                _ => Head::Unleased,
+                _ => Head::Moving,
             };
             found.insert(row.text(0)?, head);
         }
@@ -483,10 +482,8 @@ pub(crate) enum StoredAs {
 /// The state of the first unfinished row of an ordering key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Head {
-    /// A process has taken it.
-    Leased,
-    /// It waits for a process to take it.
-    Unleased,
+    /// It is running, or waits for a process to take it.
+    Moving,
     /// It has been delayed, replayed or dead-lettered, so its key may wait for long.
     Failed,
 }

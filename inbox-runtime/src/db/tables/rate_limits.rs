@@ -158,7 +158,7 @@ impl<Db: Dialect> RateLimitRows<'_, Db> {
              queued AS (SELECT next_attempt_at FROM heads AS head CROSS JOIN {followers} LIMIT {max}) \
              SELECT count(*) + (SELECT count(*) FROM queued) FROM postponed WHERE next_attempt_at > {now}",
             retries = self.retries_until(consumer, last_ticket),
-            followers = followers::<Db>(table, &name, max),
+            followers = followers::<Db>(self.tables, &name, max),
             now = Db::CURRENT_TIME,
         )
     }

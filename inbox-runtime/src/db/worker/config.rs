@@ -82,7 +82,7 @@ impl<Db: InboxDatabase> SessionConfig<Db> {
     }
 
     pub(crate) fn statements(&self) -> &Db::Statements {
-        &self.statements
+        Db::in_force(&self.statements)
     }
 
     pub(crate) fn tenant_header(&self) -> Option<&str> {

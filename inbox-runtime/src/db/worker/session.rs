@@ -54,10 +54,16 @@ pub struct Session<Db: InboxDatabase> {
 impl<Db: InboxDatabase> Session<Db> {
     /// Takes a connection from the pool and prepares it.
     pub async fn open(pool: &Pool<Db>, config: Arc<SessionConfig<Db>>) -> sqlx::Result<Self> {
-        // This future is large, and each caller's stack frame would hold several copies of it in a debug build.
-        let conn = pool.acquire().boxed().await?;
-        let tx = WorkerTx::new(conn, Arc::clone(&config.target), config.fault.clone());
-        let backend = Db::prepare(tx, Arc::clone(&config.statements), pool).await?;
+        let backend = loop {
+            // This future is large, and each caller's stack frame would hold several copies of it in a debug build.
+            let conn = pool.acquire().boxed().await?;
+            let tx = WorkerTx::new(conn, Arc::clone(&config.target), config.fault.clone());
+            let statements = Db::in_force(&config.statements);
+            match Db::prepare(tx, Arc::clone(statements), pool).await {
+                Err(_) if !Arc::ptr_eq(statements, Db::in_force(&config.statements)) => {}
+                prepared => break prepared?,
+            }
+        };
         Ok(Self {
             backend,
             config,
@@ -229,6 +235,14 @@ impl<Db: InboxDatabase> Session<Db> {
             Db::roll_back(&mut self.backend).await
         } else {
             Db::roll_back_own(&mut self.backend).await
+        }
+    }
+
+    /// Rolls back a handler's transaction. Returns `true` if the server says that some of its writes remain.
+    pub(crate) async fn roll_back_handler(&mut self) -> sqlx::Result<bool> {
+        match self.was_lent {
+            true => Db::roll_back_handler(&mut self.backend).await,
+            false => self.roll_back().await.and(Ok(false)),
         }
     }
 

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use super::state::Breaker;
 use crate::db::DeadLetterReason::{AttemptsExhausted, Undecodable};
-use crate::process::{Action, Cause, Fault, Retry};
+use crate::db::InboxDatabase;
+use crate::dispatch::job::Job;
+use crate::process::{Action, Cause, Connection, Fault, Order, Retry, has_followers};
 
 /// A breaker as one pass sees it.
 #[derive(Clone, Copy)]
@@ -22,6 +24,22 @@ impl<'b> Guard<'b> {
             Some(breaker) if breaker.is_closed() => Self::Closed(breaker),
             _ => Self::Exempt,
         }
+    }
+
+    /// Lets the failure of a probe count if it holds up other messages, and its dead letter would let them pass.
+    /// Otherwise, the breaker would never get past a key's bad messages to the good one that closes it.
+    pub(in crate::dispatch) async fn unless_in_the_way<Db: InboxDatabase>(
+        self,
+        conn: &mut Connection<'_, Db>,
+        probe: &Job<Db>,
+    ) -> Self {
+        let (Order::Head { blocks: false }, Some(head)) = (&probe.progress.order, probe.row())
+        else {
+            return self;
+        };
+        let is_in_the_way = has_followers(conn, head).await == Ok(true);
+        conn.release();
+        if is_in_the_way { Self::Exempt } else { self }
     }
 
     /// Returns `true` if the breaker has opened while the pass was waiting to start.

@@ -41,6 +41,16 @@ impl<Id: Clone + Eq + Hash, T: Ordered> InFlight<Id, T> {
             }
         }
     }
+
+    /// Marks `id` as in flight, unless it already is.
+    pub(crate) fn try_enter(self: &Arc<Self>, id: Id) -> Option<InFlightGuard<Id, T>> {
+        match self.copies.lock().entry(id.clone()) {
+            Entry::Occupied(_) => return None,
+            Entry::Vacant(free) => free.insert(Vec::new()),
+        };
+        let in_flight = Arc::clone(self);
+        Some(InFlightGuard { in_flight, id })
+    }
 }
 
 /// Keeps an identity in flight until it is dropped.

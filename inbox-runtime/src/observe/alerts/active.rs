@@ -98,11 +98,6 @@ impl Alerts {
         self.raise_fault(kind, detail.cause(error));
     }
 
-    pub(crate) fn is_raised(&self, kind: AlertKind) -> bool {
-        let entries = self.entries.lock();
-        entries.get(&self.key(kind)).is_some_and(Entry::is_active)
-    }
-
     /// Returns the active alerts of all subjects.
     pub(crate) fn all(&self) -> Vec<Alert> {
         self.entries

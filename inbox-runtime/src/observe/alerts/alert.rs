@@ -170,7 +170,7 @@ pub enum AlertKind {
     Behind,
 
     // Some messages are affected, or none yet.
-    /// The setup of the database or of the relay's broker can lose or leak data, for example through an asynchronous
+    /// The setup of the database or of a broker can lose or leak data, for example through an asynchronous
     /// replica. [`build`](crate::InboxBuilder::build) rejects the same setup for a new installation.
     UnsafeSetup,
     /// A message has been unfinished for [too long](crate::InboxBuilder::behind_threshold), whatever the cause.

@@ -1,11 +1,11 @@
 //! Writes dead letters. Writing one twice is harmless, so any error simply leads to a retry.
 
-use inbox_core::__internal::StoredId;
+use inbox_core::__internal::{HandlerSpec, StoredId};
 
 use super::reclaim::commit_without_claim;
 use crate::db::{
     ClaimKey, DeadLetter, DeadLetterReason, ExistingEntry, FailureText, InboxDatabase,
-    MessageStatus, Session,
+    MessageStatus, Session, StoredKey, WaitingMessage,
 };
 use crate::log_limit::log_limited;
 use crate::log_mask::shortened;
@@ -153,7 +153,8 @@ pub(super) async fn drop_if_discarded<Db: InboxDatabase>(
     Ok(is_discarded)
 }
 
-/// Writes a dead letter. The row of a stored message or a rerun ends in the same transaction.
+/// Writes a dead letter. The row of a stored message or a rerun ends in the same transaction, and an inline message
+/// that keeps its ordering key gets one.
 pub(super) async fn write<Db: InboxDatabase>(
     session: &mut Session<Db>,
     message: &Message<'_>,
@@ -169,11 +170,42 @@ pub(super) async fn write<Db: InboxDatabase>(
         statement(STORING, session.messages().remove(&[row.lease])).await?;
     }
     let writing = session.store_dead_letter(letter, existing);
-    storing::<Db, _>(message, STORING, writing).await
+    storing::<Db, _>(message, STORING, writing).await?;
+    let Some((ordering_key, (consumer, message_id))) =
+        place(message, letter.reason).zip(letter.key())
+    else {
+        return Ok(());
+    };
+    let (created_at, source, content) = (message.created_at, message.source, message.content);
+    let key = ClaimKey {
+        consumer,
+        message_id,
+        created_at,
+    };
+    let (mut rows, ended) = (
+        session.messages(),
+        WaitingMessage {
+            key,
+            source,
+            content,
+        },
+    );
+    let ending = rows.end_in_order(&ended, ordering_key, ending(message, letter.reason));
+    storing::<Db, _>(message, STORING, ending).await
+}
+
+/// Returns the key in which an inline dead letter has a place. One that stored mode would write on receipt has none.
+fn place<'m>(message: &'m Message<'_>, reason: DeadLetterReason) -> Option<&'m StoredKey> {
+    use DeadLetterReason::{Blocked, Collision, Late};
+    let key = message.progress.order.kept_key();
+    key.filter(|_| !matches!(reason, Blocked | Collision | Late))
 }
 
 fn ending(message: &Message<'_>, reason: DeadLetterReason) -> MessageStatus {
-    let blocks = matches!(message.progress.order, Order::Head { blocks: true });
+    let blocks = match message.progress.order {
+        Order::Head { blocks } => blocks,
+        _ => place(message, reason).is_some() && message.spec.is_some_and(HandlerSpec::blocks_key),
+    };
     // After a collision, a message with this id was processed.
     if blocks && reason != DeadLetterReason::Collision {
         MessageStatus::Stopped
@@ -188,7 +220,8 @@ pub(super) fn report(message: &Message<'_>, letter: &DeadLetter<'_>) {
         letter.text.as_str(),
         letter.key().map(|(_, id)| id),
     );
-    let ending = message.stored_row().map(|_| ending(message, letter.reason));
+    let has_row = message.stored_row().is_some() || place(message, letter.reason).is_some();
+    let ending = has_row.then(|| ending(message, letter.reason));
     log_dead_letter(letter, ending.map(|it| it == MessageStatus::Stopped));
 }
 

@@ -6,7 +6,7 @@ use inbox_core::MessageId;
 
 use super::copies;
 use super::reclaim::{commit_without_claim, reclaim};
-use crate::db::{Delay, Head, InboxDatabase, LeasedRow, Recipients, WaitingMessage};
+use crate::db::{Delay, Head, InboxDatabase, LeasedRow, ParkedRetry, Recipients, WaitingMessage};
 use crate::process::connection::Connection;
 use crate::process::failure::Blocked;
 use crate::process::group::Member;
@@ -20,7 +20,7 @@ const PARKING: &str = "parking the message";
 
 const ROUTING: &str = "routing the message";
 
-/// Parks a message that began to wait `age` ago. With a kept key, its row goes behind the other rows of that key.
+/// Parks a message that began to wait `age` ago, without an ordering key. `stored/store.rs` parks those that keep one.
 pub(crate) async fn park<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     handler: &Registered<Db>,
@@ -45,9 +45,8 @@ pub(crate) async fn park<Db: InboxDatabase>(
         content: member.message.content,
     };
     let mut rows = session.messages();
-    let progress = &*member.message.progress;
-    let (key, error) = (progress.order.kept_key(), progress.last_error.as_ref());
-    let parking = rows.park(&waiting, key, age, delay, error);
+    let error = member.message.progress.last_error.as_ref();
+    let parking = rows.park(&waiting, ParkedRetry { delay, age, error });
     storing::<Db, _>(&member.message, PARKING, parking).await?;
     commit_without_claim(conn, session, waiting.key).await?;
     Ok(Finished::Parked)
@@ -69,7 +68,7 @@ pub(super) async fn behind<Db: InboxDatabase>(
     let reading = rows.unfinished_of(handler.spec.consumer, key, WATCHED_ROWS);
     let unfinished = statement("reading the ordering key", reading).await?;
     conn.roll_back(session).await;
-    Err(order.wait_for(head, unfinished))
+    Err(order.wait_for(unfinished))
 }
 
 /// Parks a message that has no id. If it has no handler either, each of `recipients` gets a row.

@@ -30,6 +30,10 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
             .boxed()
             .await?;
     }
+    if isolate_duplicates_among_followers(group) {
+        conn.roll_back(session).await;
+        return Err(Retry::REQUEUE.into());
+    }
     if group.has_no_claim() {
         return Ok(session);
     }
@@ -145,6 +149,24 @@ async fn blocked<Db: InboxDatabase>(
     Ok(member
         .blocked()
         .or(is_exhausted.then_some(Blocked::Exhausted)))
+}
+
+/// Takes the duplicates out of a group that has followers. Returns `true` if there were any.
+///
+/// The row of a duplicate ends only after the transaction, but a key's rows must end in order.
+fn isolate_duplicates_among_followers<Db: InboxDatabase>(group: &mut Group<'_, Db>) -> bool {
+    let mut found = false;
+    if group
+        .members
+        .iter()
+        .any(|it| it.message.origin.is_follower())
+    {
+        for member in group.members.iter_mut().filter(|it| it.is_duplicate()) {
+            member.leave(Retry::ALONE);
+            found = true;
+        }
+    }
+    found
 }
 
 /// Takes messages that are blocked or have earlier attempts out of their group. Returns `true` if there were any.

@@ -109,7 +109,7 @@ impl<'a> Fence<'a> {
             }
             CommitOutcome::Refused(error) => caused_by("COMMIT was refused", error),
             CommitOutcome::Failed(error) => Failure::new(FailureKind::Infrastructure, error),
-            _ if cx.settings.behind_pooler => {
+            _ if cx.is_behind_pooler() => {
                 Failure::escaped("leave COMMIT and ROLLBACK to the inbox")
             }
             _ => Failure::bug(

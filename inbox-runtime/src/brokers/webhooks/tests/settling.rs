@@ -18,18 +18,14 @@ async fn each_disposition_maps_to_a_response() {
     let later = Disposition::Nack {
         delay: Some(MOMENT * 21),
     };
-    for (disposition, rejection, status, retry_after) in [
-        (Disposition::Ack, None, 200, None),
-        (back, None, 503, Some("1")),
-        (later, None, 503, Some("3")),
-        (back, Some("no id"), 400, None),
+    for (disposition, status, retry_after) in [
+        (Disposition::Ack, 200, None),
+        (back, 503, Some("1")),
+        (later, 503, Some("3")),
     ] {
         let mut assignment = open(&hook).await;
         let sent = send(&hook.router(), post(&[], ""));
         let token = next(&mut assignment).await.token;
-        if let Some(reason) = rejection {
-            assignment.settle.reject(&token, reason.to_owned());
-        }
         assignment.settle.settle(vec![(token, disposition)]).await;
 
         let (head, body) = sent.await.unwrap().into_parts();
@@ -43,7 +39,6 @@ async fn each_disposition_maps_to_a_response() {
             assert_eq!(header("content-type"), Some("application/problem+json"));
             let problem: serde_json::Value = serde_json::from_slice(&body).unwrap();
             assert_eq!(problem["status"], status);
-            assert!(rejection.is_none_or(|reason| problem["detail"] == reason));
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use inbox_core::__internal::StoredId;
 
-use super::key::{PARKED_IN_ORDER, StoredKey};
+use super::key::StoredKey;
 use crate::db::driver::dialect::{Dialect, as_micros};
 use crate::db::driver::query::Row;
 use crate::db::values::unidentified::{Recipients, Unidentified};
@@ -33,7 +33,6 @@ pub(crate) struct Identified {
     pub(crate) ordering_key: Option<StoredKey>,
     /// Names the operator's request to run this processed message again.
     pub(crate) rerun: Option<String>,
-    is_parked_in_order: bool,
 }
 
 impl Identified {
@@ -67,7 +66,6 @@ impl RowKind {
                 .as_deref()
                 .map(StoredKey::new),
             rerun: row.optional_text("rerun")?,
-            is_parked_in_order: row.integer::<i32>("is_stored")? == PARKED_IN_ORDER,
         };
         Ok(match row.flag("is_stored")? {
             true => Self::Stored(message),
@@ -91,12 +89,6 @@ impl RowKind {
 
     pub(crate) fn ordering_key(&self) -> Option<&StoredKey> {
         self.identified()?.ordering_key.as_ref()
-    }
-
-    /// Returns `true` if the row's dead letter blocks its ordering key, provided that its handler asks for that.
-    pub(crate) fn may_block_key(&self) -> bool {
-        let message = self.identified();
-        message.is_some_and(|it| it.ordering_key.is_some() && !it.is_parked_in_order)
     }
 
     pub(crate) fn rerun(&self) -> Option<&str> {

@@ -53,6 +53,7 @@ pub(crate) struct LeaseTerms<'a> {
     /// The name of the leasing process, for display only.
     pub(crate) worker: &'a str,
     pub(crate) duration: Duration,
+    pub(crate) nonce: Nonce,
     /// Whether to lease retries, replays and reruns, or new messages.
     pub(crate) is_retry: bool,
     pub(crate) limit: usize,
@@ -76,10 +77,10 @@ impl fmt::Display for Lease {
 
 /// The random part of a token. Together with the longest row id, it fills the column's 32 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::db) struct Nonce(u64);
+pub(crate) struct Nonce(u64);
 
 impl Nonce {
-    pub(in crate::db) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(fastrand::u64(..1 << 48))
     }
 }
@@ -118,10 +119,11 @@ pub(crate) struct LeasedMessage {
 }
 
 impl LeasedMessage {
-    /// Reads a row of the `lease` or `select_due` statement.
+    /// Reads a row of the `lease` statement, or the `leased_columns`.
     pub(in crate::db) fn read<Db: Dialect>(
         row: &Row<Db>,
-        terms: &LeaseTerms<'_>,
+        consumer: &str,
+        is_retry: bool,
         nonce: Nonce,
     ) -> sqlx::Result<Self> {
         let (id, kind) = (row.integer(0)?, RowKind::read(row)?);
@@ -134,10 +136,10 @@ impl LeasedMessage {
         received.caused_by = row.optional_text(5)?.map(Box::from);
         Ok(Self {
             row: LeasedRow {
-                consumer: terms.subscriptions.consumer.clone(),
+                consumer: consumer.to_owned(),
                 kind,
                 lease: Lease { row: id, nonce },
-                is_retry: terms.is_retry,
+                is_retry,
                 lost_leases: row.integer(6)?,
                 waited: row.optional_age(7)?,
                 age: row.age(9)?,
@@ -201,6 +203,23 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     /// Returns the rows that still have these leases.
     pub(crate) async fn still_leased(&mut self, leases: &[Lease]) -> sqlx::Result<Vec<i64>> {
         self.ids(&have_leases(leases)).await
+    }
+
+    /// Releases the rows of a request for leases whose result was lost.
+    pub(crate) async fn release_unknown(&mut self, nonce: Nonce) -> sqlx::Result<()> {
+        let leased = format!(
+            "status = {Processing} AND claimed_at IS NOT NULL AND claim_token = concat('{nonce}', id)"
+        );
+        let leases = Vec::from_iter(
+            self.ids(&leased)
+                .await?
+                .into_iter()
+                .map(|row| Lease { row, nonce }),
+        );
+        match leases.is_empty() {
+            true => Ok(()),
+            false => self.release(&leases, None, None).await,
+        }
     }
 
     /// Extends leases to `duration` from now.

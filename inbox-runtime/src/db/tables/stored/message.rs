@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use super::key::{PARKED_IN_ORDER, StoredKey};
-use super::park::WaitingMessage;
+use super::park::{ParkedRetry, WaitingMessage};
 use crate::db::driver::time::microseconds;
 
 /// The start of the year 9999 in microseconds since 1970, which every database can store.
@@ -16,8 +16,10 @@ pub(crate) struct NewMessage<'a> {
     pub(crate) ordering_key: Option<&'a StoredKey>,
     /// When the message is due, or `None` if it is due immediately.
     pub(crate) not_before: Option<SystemTime>,
-    /// Whether its handler is inline, so that it only waits for the earlier rows of its key.
+    /// Whether its handler is inline, so that it only waits for its turn.
     pub(crate) is_parked: bool,
+    /// Set if it has been tried. It is then the first of its ordering key.
+    pub(crate) retry: Option<ParkedRetry<'a>>,
 }
 
 impl NewMessage<'_> {

@@ -2,6 +2,7 @@
 //!
 //! `kind.rs` says what a row can hold, and `values/status.rs` which statuses it can have.
 
+mod followers;
 pub(in crate::db) mod heads;
 pub(in crate::db) mod kept;
 pub(in crate::db) mod key;
@@ -22,13 +23,13 @@ mod unidentified;
 pub(crate) use key::StoredKey;
 pub(crate) use kind::RowKind;
 pub(crate) use lease::{
-    FinishedHead, Lease, LeaseTerms, LeasedMessage, LeasedRow, REAPER_BATCH_SIZE,
+    FinishedHead, Lease, LeaseTerms, LeasedMessage, LeasedRow, Nonce, REAPER_BATCH_SIZE,
 };
 pub(crate) use message::{Inserted, NewMessage};
 pub(crate) use notify::Notification;
 pub(crate) use oldest::OldestRows;
 pub(crate) use order::FirstRow;
-pub(crate) use park::{Delay, WaitingMessage};
+pub(crate) use park::{Delay, ParkedRetry, WaitingMessage};
 pub(crate) use receipt::StoreOutcome;
 pub(crate) use rows::StoredRows;
 pub(crate) use subscriptions::Subscriptions;

@@ -4,6 +4,9 @@
 //! on how many rows wait. Any code that adds a row or ends a head *advances* the key, under the consumer's lock.
 //! Inserts get their ids under that lock too, so a later row never becomes visible before an earlier one.
 //!
+//! The one exception is the row of an inline dead letter, which is written without the lock, because a hook runs in its
+//! transaction. Its key had no rows. If a replay has just given it a head, that runs, and the others stay blocked.
+//!
 //! It follows that a key's first deliveries finish in the order of their ids. An unfinished row that is older than a
 //! done one was queued again by an operator, and has `is_retry = 1`. PostgreSQL's search for a head relies on that.
 //!
@@ -16,7 +19,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::key::{PARKED_IN_ORDER, StoredKey};
+use super::key::StoredKey;
 use super::lease::{FinishedHead, Lease, REAPER_BATCH_SIZE};
 use super::rows::StoredRows;
 use crate::db::database::Storing;
@@ -24,7 +27,7 @@ use crate::db::driver::dialect::{Dialect, has_id};
 use crate::db::driver::lock::lock;
 use crate::db::driver::query::{Query, Row, one_by_one};
 use crate::db::tables::position::Position;
-use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Stopped, Waiting};
+use crate::db::values::status::MessageStatus::{Done, Pending, Waiting};
 use crate::db::values::status::{IS_NOT_OVER, IS_OVER, MessageStatus};
 
 /// Returns the name of the lock for adding to and advancing a consumer's ordering keys.
@@ -141,18 +144,6 @@ impl<Db: Storing> StoredRows<'_, Db> {
     ) -> sqlx::Result<Vec<i64>> {
         let (consumer, key) = (Db::text_literal(consumer), Db::text_literal(key.as_str()));
         self.ids(&first_unfinished(&consumer, &key, limit)).await
-    }
-
-    /// Ends the blocks of heads that were parked for an inline handler. Early versions took such a row for a stored one,
-    /// and the rows that they stopped may still exist. The reaper then advances their keys.
-    pub(super) async fn unblock_parked(&mut self, first: &[FirstRow]) -> sqlx::Result<()> {
-        let stopped = with_status(first, Stopped);
-        if !stopped.is_empty() {
-            let parked = format!("{} AND is_stored = {PARKED_IN_ORDER}", has_id(stopped));
-            let ended = format!("status = {Dead}, claimed_at = {}", Db::CURRENT_TIME);
-            self.update_unlocked(&ended, &parked).await?;
-        }
-        Ok(())
     }
 
     /// Like [`advance`](Self::advance), outside the usual course of a key. Older rows may have been requeued, so a

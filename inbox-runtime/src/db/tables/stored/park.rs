@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use super::key::{PARKED_IN_ORDER, StoredKey};
+use super::key::{BLOCKING_IN_ORDER, PARKED_IN_ORDER, StoredKey};
 use super::rows::StoredRows;
 use crate::db::database::Storing;
+use crate::db::driver::query::Query;
 use crate::db::tables::claim::{BY_KEY, ClaimKey};
 use crate::db::values::content::{Content, Difference};
 use crate::db::values::failure_text::FailureText;
-use crate::db::values::status::MessageStatus::{Dead, Done, Pending, Stopped, Waiting};
+use crate::db::values::status::MessageStatus::{self, Dead, Done, Stopped};
 use crate::db::values::user_data::ContentColumns;
 
 /// The time until a row's next attempt.
@@ -17,6 +18,15 @@ pub(crate) struct Delay {
     pub(crate) time: Duration,
     /// Whether the handler asked for it, with `postpone` or `retry_after`.
     pub(crate) is_requested: bool,
+}
+
+/// How a message that has been tried waits in its row.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ParkedRetry<'a> {
+    pub(crate) delay: Delay,
+    /// How long ago it began to wait.
+    pub(crate) age: Duration,
+    pub(crate) error: Option<&'a FailureText>,
 }
 
 /// A message to store or park.
@@ -34,36 +44,60 @@ impl<'a> WaitingMessage<'a> {
 }
 
 impl<Db: Storing> StoredRows<'_, Db> {
-    /// Parks a message that was received `age` ago, behind the rows of its `ordering_key`. The transaction must have
-    /// its claim, and have found no unfinished row with its id.
+    /// Parks a message that has no ordering key. The transaction must have its claim, and have found no unfinished row
+    /// with its id.
     pub(crate) async fn park(
         &mut self,
         message: &WaitingMessage<'_>,
-        ordering_key: Option<&StoredKey>,
-        age: Duration,
-        delay: Delay,
-        error: Option<&FailureText>,
+        retry: ParkedRetry<'_>,
     ) -> sqlx::Result<()> {
-        if ordering_key.is_some() {
-            self.lock_order(message.key.consumer).await?;
-        }
-        self.upsert_parked(message.key, &message.columns(), error, delay, age)
-            .await?;
-        let Some(ordering_key) = ordering_key.map(StoredKey::as_str) else {
+        let ParkedRetry { delay, age, error } = retry;
+        let columns = message.columns();
+        self.upsert_parked(message.key, &columns, error, delay, age)
+            .await
+            .map(drop)
+    }
+
+    /// Gives an inline dead letter its place in its ordering key, as a `Dead` or `Stopped` row.
+    pub(crate) async fn end_in_order(
+        &mut self,
+        message: &WaitingMessage<'_>,
+        ordering_key: &StoredKey,
+        status: MessageStatus,
+    ) -> sqlx::Result<()> {
+        // Storing needs no claim, so another process may have stored a message with this id. That one has the place.
+        if self
+            .difference_from_unfinished(message.key, message.content)
+            .await?
+            .is_some()
+        {
             return Ok(());
+        }
+        self.park(message, ParkedRetry::default()).await?;
+        let kind = if status == Stopped {
+            BLOCKING_IN_ORDER
+        } else {
+            PARKED_IN_ORDER
         };
-        // Storing needs no claim, so another process may have stored a copy meanwhile. That row has its key already.
-        let update = message.key.query::<Db>(format!(
-            "UPDATE {} SET ordering_key = $3, is_stored = {PARKED_IN_ORDER}, status = {Waiting} \
-             WHERE {BY_KEY} AND status = {Pending} AND is_retry = 1",
-            self.table
+        // An update through the unique key would lock the gap before it on MySQL, for as long as a hook runs.
+        let select = format!("SELECT id FROM {} WHERE {BY_KEY}", self.table);
+        let row = message
+            .key
+            .query::<Db>(select)
+            .uncached()
+            .one(self.conn)
+            .await?;
+        let update = Query::<Db>::new(format!(
+            "UPDATE {} SET ordering_key = $1, is_stored = {kind}, status = {status} WHERE id = {}",
+            self.table,
+            row.integer::<i64>(0)?
         ));
         update
-            .id(ordering_key)
+            .id(ordering_key.as_str())
             .uncached()
             .execute(self.conn)
-            .await?;
-        self.reorder(message.key.consumer, &[ordering_key]).await
+            .await
+            .map(drop)
     }
 
     /// Writes a pending row, or replaces one that has ended. Returns `true` if the server counts a row as affected.
@@ -97,7 +131,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
             "SELECT payload, message_type FROM {} WHERE {BY_KEY} AND status NOT IN ({Done}, {Dead}, {Stopped})",
             self.table
         );
-        let row = key.query::<Db>(select).optional(self.conn).await?;
+        let row = key
+            .query::<Db>(select)
+            .uncached()
+            .optional(self.conn)
+            .await?;
         row.map(|row| content.difference_from_row(&row)).transpose()
     }
 }

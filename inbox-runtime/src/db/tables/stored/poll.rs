@@ -53,6 +53,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
         consumers: &[Subscriptions],
         from: Position,
     ) -> sqlx::Result<Poll> {
+        Db::check_connection(self.conn, self.statements).await?;
         let hint = Db::due_index_hint(self.statements);
         let select = select_lanes::<Db>(self.tables, hint, consumers, from);
         let select = limited::<Db>(self.statements, &by_index::<Db>(&select));

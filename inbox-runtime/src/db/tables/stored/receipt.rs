@@ -7,7 +7,7 @@ use bytes::Bytes;
 use inbox_core::__internal::errors::inbox_table_error;
 
 use super::key::StoredKey;
-use super::message::NewMessage;
+use super::message::{Inserted, NewMessage};
 use super::park::WaitingMessage;
 use super::rows::StoredRows;
 use crate::db::database::Storing;
@@ -93,7 +93,8 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if new.is_empty() {
             return Ok(known);
         }
-        let inserted = Db::insert(self, &new)
+        let inserted = self
+            .insert(&new)
             .await
             .map_err(Db::explain_sequence_error)?;
         if inserted.count != new.len() as u64 {
@@ -112,11 +113,24 @@ impl<Db: Storing> StoredRows<'_, Db> {
                 return Err(inbox_table_error(ID_TOO_LOW.to_owned(), None));
             }
             self.advance(&first, reached).await?;
-            if new.iter().any(|one| one.is_parked) {
-                self.unblock_parked(&first).await?;
-            }
         }
         Ok(known)
+    }
+
+    async fn insert(&mut self, new: &[NewMessage<'_>]) -> sqlx::Result<Inserted> {
+        if new.iter().all(|one| one.retry.is_none()) {
+            return Db::insert(self, new).await;
+        }
+        let mut inserted = Inserted {
+            count: self.insert_retries(new).await?,
+            last_id: None,
+        };
+        let untried = Vec::from_iter(new.iter().filter(|one| one.retry.is_none()).copied());
+        if !untried.is_empty() {
+            let Inserted { count, last_id } = Db::insert(self, &untried).await?;
+            (inserted.count, inserted.last_id) = (inserted.count + count, last_id);
+        }
+        Ok(inserted)
     }
 
     /// Returns what storing the messages would find, and keeps their dead letters from being replayed meanwhile.

@@ -1,9 +1,9 @@
-//! Stores and leases messages on databases without arrays.
+//! Stores and leases messages without arrays. PostgreSQL does that only for retries.
 
 use std::slice;
 
 use super::key::StoredKey;
-use super::lease::{LeaseTerms, LeasedMessage, Nonce};
+use super::lease::{LeaseTerms, LeasedMessage};
 use super::message::{Inserted, NewMessage};
 use super::rows::StoredRows;
 use super::subscriptions::Subscriptions;
@@ -12,6 +12,7 @@ use crate::db::driver::dialect::{Dialect, id_list, list, time_literal};
 use crate::db::driver::query::{Query, run};
 use crate::db::driver::templates::{SharedSql, Template};
 use crate::db::values::status::MessageStatus::{Pending, Waiting};
+use crate::db::values::user_data::ContentColumns;
 
 /// Inserts messages with a list of values for each.
 pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
@@ -23,12 +24,7 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
     let mut insert = Query::<Db>::new(sql.insert_rows.fill(&[("rows", &all)]));
     let columns = Vec::from_iter(new.iter().map(|it| it.message.columns()));
     for (received, columns) in new.iter().zip(&columns) {
-        let key = received.message.key;
-        insert = insert
-            .id(key.message_id.encoded())
-            .id(key.consumer)
-            .content(columns)
-            .id(received.ordering_key.map(StoredKey::as_str));
+        insert = bind(insert, received, columns);
     }
     Ok(Inserted {
         count: insert.uncached().execute(rows.conn).await?,
@@ -36,12 +32,58 @@ pub(in crate::db) async fn insert_rowwise<Db: Dialect>(
     })
 }
 
+impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Inserts those of the messages that wait for a retry, and returns their number.
+    pub(super) async fn insert_retries(&mut self, new: &[NewMessage<'_>]) -> sqlx::Result<u64> {
+        let sql = Db::sql(self.statements);
+        let retries = Vec::from_iter(
+            new.iter()
+                .filter_map(|it| Some((it, it.retry?, it.message.columns()))),
+        );
+        let all = list(retries.iter().enumerate(), |(n, (it, retry, _))| {
+            sql.retry_row.fill(&[
+                ("parameters", &parameters::<Db>(n, BOUND + 1, it)),
+                ("delay", &retry.delay.time.as_micros().to_string()),
+                ("age", &retry.age.as_micros().to_string()),
+                (
+                    "is_requested",
+                    &u8::from(retry.delay.is_requested).to_string(),
+                ),
+            ])
+        });
+        let mut insert = Query::<Db>::new(sql.insert_retries.fill(&[("rows", &all)]));
+        for (message, retry, columns) in &retries {
+            insert = bind(insert, message, columns).failure(retry.error);
+        }
+        insert.uncached().execute(self.conn).await
+    }
+}
+
+/// The number of parameters that [`bind`] adds.
+const BOUND: usize = 8;
+
+fn bind<'a, Db: Dialect>(
+    insert: Query<'a, Db>,
+    new: &NewMessage<'a>,
+    columns: &'a ContentColumns<'_>,
+) -> Query<'a, Db> {
+    let key = new.message.key;
+    let insert = insert.id(key.message_id.encoded()).id(key.consumer);
+    insert
+        .content(columns)
+        .id(new.ordering_key.map(StoredKey::as_str))
+}
+
+/// Returns the `count` parameters of row `n`, its creation time, and its `is_stored`.
+fn parameters<Db: Dialect>(n: usize, count: usize, new: &NewMessage<'_>) -> String {
+    let bound = list(1..=count, |column| format!("${}", n * count + column));
+    let created_at = time_literal::<Db>(new.message.key.created_at);
+    format!("{bound}, {created_at}, {}", new.is_stored())
+}
+
 /// Returns the VALUES entry for row `n`.
 fn values<Db: Dialect>(sql: &SharedSql, n: usize, received: &NewMessage<'_>) -> String {
-    const BOUND: usize = 8;
-    let parameters = list(1..=BOUND, |column| format!("${}", n * BOUND + column));
-    let created_at = time_literal::<Db>(received.message.key.created_at);
-    let parameters = format!("{parameters}, {created_at}, {}", received.is_stored());
+    let parameters = parameters::<Db>(n, BOUND, received);
     let parameters = ("parameters", &*parameters);
     let status = (
         "status",
@@ -63,7 +105,6 @@ pub(in crate::db) async fn lease_rowwise<Db: Storing>(
     count_due: Option<&Template>,
     terms: &LeaseTerms<'_>,
 ) -> sqlx::Result<Vec<LeasedMessage>> {
-    let nonce = Nonce::new();
     Db::begin_lease(backend, terms.begin).await?;
     let (conn, statements) = backend.parts();
     let sql = Db::sql(statements);
@@ -92,15 +133,20 @@ pub(in crate::db) async fn lease_rowwise<Db: Storing>(
         0 => Vec::new(),
         _ => due(&sql.select_due, limit).all(conn).await?,
     };
-    let leased = rows
-        .iter()
-        .map(|row| LeasedMessage::read(row, terms, nonce));
+    let leased = rows.iter().map(|row| {
+        LeasedMessage::read(
+            row,
+            &terms.subscriptions.consumer,
+            terms.is_retry,
+            terms.nonce,
+        )
+    });
     let leased = leased.collect::<sqlx::Result<Vec<_>>>()?;
     if !leased.is_empty() {
         let ids = id_list(leased.iter().map(|message| message.row.lease.row));
         let update = sql.lease_rows.fill(&[
             ("ids", &ids),
-            ("nonce", &nonce.to_string()),
+            ("nonce", &terms.nonce.to_string()),
             ("worker", &Db::text_literal(terms.worker)),
             ("duration", &terms.duration.as_micros().to_string()),
         ]);
