@@ -15,6 +15,7 @@ mod ledger;
 mod memory;
 mod network;
 mod options;
+mod outage;
 mod payloads;
 mod preloaded;
 mod program;
@@ -66,6 +67,7 @@ async fn bench() -> Result<()> {
         handlers::part(&database, &options),
         payloads::part(&database, &options),
         incidents::part(&database, &options),
+        outage::part(&database, &options),
         quiet::part(&database, &options),
         memory::calls(&database, &options),
         rate_limit::part(&database),
