@@ -20,12 +20,13 @@ mysql_initialise() { # mysql_initialise OPTION...: creates the directory `data`
     fi
 }
 mysql_start() {
-    local home own=() flush=2 disk=(--loose-debug-no-sync --loose-innodb-flush-method=nosync --innodb-log-file-size=16M)
+    local home own=() disk=(--loose-debug-no-sync --loose-innodb-flush-method=nosync --innodb-log-file-size=16M)
     if from_conda mysql; then
         own=('mysqlx = off' 'collation-server = utf8mb4_0900_ai_ci') # no second port; the collation of Oracle's build
-        disk=(--innodb-flush-method=nosync --innodb-doublewrite=off --innodb-redo-log-capacity=32M --sync-binlog=0)
+        disk=(--innodb-flush-method=nosync --innodb-doublewrite=off --innodb-redo-log-capacity=32M)
+        [ "${SERVICES_DURABLE:-0}" = 1 ] || own+=(skip-log-bin 'sync-binlog = 0') # MariaDB's defaults
     fi
-    [ "${SERVICES_DURABLE:-0}" != 1 ] || flush=1 disk=()
+    [ "${SERVICES_DURABLE:-0}" != 1 ] || disk=()
     if requires_tls; then
         own+=("ssl-ca = $CERTIFICATES/ca.pem" "ssl-cert = $CERTIFICATES/server.pem"
             "ssl-key = $CERTIFICATES/server.key")
@@ -59,7 +60,6 @@ character-set-server = utf8mb4
 max-connections = 500
 innodb-buffer-pool-size = 64M
 innodb-use-native-aio = 0
-innodb-flush-log-at-trx-commit = $flush
 $(printf '%s\n' "${own[@]}")
 ${MYSQL_EXTRA_CONF:-}
 END

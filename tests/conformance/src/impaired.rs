@@ -137,10 +137,6 @@ impl Settle for LosesAckSettle {
         self.settle.settle(dispositions).await
     }
 
-    fn reject(&self, token: &SettleToken, reason: String) {
-        self.settle.reject(token, reason);
-    }
-
     fn is_gone(&self) -> bool {
         self.is_gone.load(Ordering::SeqCst) || self.settle.is_gone()
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_runtime::Envelope;
 use inbox_runtime::adapter::Peer;
 use inbox_runtime::admin::Admin;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::schema::Tables;
 use inbox_runtime::testing::FailPoint;
 
@@ -152,7 +153,12 @@ pub(crate) async fn shut_down<R: Rig>(is_graceful: bool) -> Checked {
         i64::try_from(done)?,
         "rows at the end of the first inbox"
     );
-    ensure_eq!(record.acks().len(), done, "acks of the first inbox");
+    // A sender's other messages are parked.
+    let acked = match app.queue.capabilities().peer {
+        Peer::Broker => done,
+        _ => done + usize::try_from(app.ledger.unfinished().await?)?,
+    };
+    ensure_eq!(record.acks().len(), acked, "acks of the first inbox");
     app.probe.pass(ids.len());
     let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
     app.finish(&ids).await
@@ -203,33 +209,18 @@ pub(crate) async fn odd_ids<R: Rig>() -> Checked {
     messages.push(anonymous(9).id("   "));
     app.queue.rig.publish(&messages).await?;
     let (running, record) = app.run().await?;
-    if app.queue.capabilities().peer == Peer::Broker {
-        let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
-        app.queue
-            .eventually("dead letters for the messages without an id", kept)
-            .await?;
-        app.until_billed(odd.len()).await?;
-        app.until_acked(&record, messages.len()).await?;
-        app.stop(running).await?;
-        ensure_eq!(
-            app.ledger.dead_letters().await?,
-            ["invalid_id", "invalid_id", "invalid_id"],
-            "dead letters"
-        );
-    } else {
-        app.queue.ensure_empty().await?;
-        app.stop(running).await?;
-        ensure_eq!(
-            app.queue.rig.refused(),
-            3,
-            "rejected messages without an id"
-        );
-        ensure_eq!(
-            app.ledger.unfinished().await?,
-            0,
-            "rows for the rejected messages"
-        );
-    }
+    let kept = async || Ok(app.ledger.dead_letters().await?.len() >= 3);
+    app.queue
+        .eventually("dead letters for the messages without an id", kept)
+        .await?;
+    app.until_billed(odd.len()).await?;
+    app.until_acked(&record, messages.len()).await?;
+    app.stop(running).await?;
+    ensure_eq!(
+        app.ledger.dead_letters().await?,
+        ["invalid_id", "invalid_id", "invalid_id"],
+        "dead letters"
+    );
     app.ensure_billed_once(odd).await
 }
 
@@ -250,12 +241,25 @@ pub(crate) async fn paused<R: Rig>() -> Checked {
             .iter()
             .any(|it| matches!(it, Event::Stopped)))
     };
-    app.queue.eventually("the source to stop", stopped).await?;
+    if app.queue.capabilities().peer == Peer::Broker {
+        app.queue.eventually("the source to stop", stopped).await?;
+    } else {
+        let is_paused = async || {
+            Ok(running
+                .monitor
+                .health()
+                .alerts
+                .iter()
+                .any(|it| it.kind == AlertKind::Paused))
+        };
+        app.queue.eventually("the pause", is_paused).await?;
+    }
     app.publish(during).await?;
     tokio::time::sleep(QUIET).await;
     ensure_eq!(app.ledger.rows().await?, 5, "rows during the pause");
     admin.resume("billing").await?;
     app.until_each_acked(&record, &ids).await?;
+    app.until_billed(ids.len()).await?;
     app.stop(running).await?;
     app.ensure_billed_once(ids).await
 }

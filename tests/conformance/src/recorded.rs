@@ -327,10 +327,6 @@ impl Settle for RecordedSettle {
         answers
     }
 
-    fn reject(&self, token: &SettleToken, reason: String) {
-        self.settle.reject(token, reason);
-    }
-
     fn is_gone(&self) -> bool {
         self.settle.is_gone()
     }

@@ -56,13 +56,6 @@ pub trait Rig: Sized + Send + Sync + 'static {
         undeclared(Ability::Count)
     }
 
-    /// Returns how many messages the sender discarded because the source rejected them as invalid.
-    ///
-    /// This applies only if the rig is a sender. Defaults to 0.
-    fn refused(&self) -> u64 {
-        0
-    }
-
     /// Deletes all messages but the newest, as the broker's retention would. Required for [`Ability::Trim`].
     async fn trim(&self) -> Result<(), BoxError> {
         undeclared(Ability::Trim)

@@ -258,6 +258,8 @@ impl Stage {
             .concurrency(1)
             .retry(retry);
         let running = configure(builder).start().await;
+        // Opening the source writes, which a test's lock would prevent.
+        running.until_ready().await;
         Self {
             broker,
             script,

@@ -186,7 +186,7 @@ impl<Db: SoakDatabase> Chain<Db> {
                 );
                 let id: i64 = id.parse().expect("no number");
                 let letters = sandbox.admin().await.dead_letters();
-                letters.replay(id).await.expect("no replay");
+                letters.force_replay(id).await.expect("no replay");
             }
         }
     }

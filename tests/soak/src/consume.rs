@@ -315,6 +315,7 @@ on_each_database!(
         on = "Task",
         from = "payments",
         order_by = "payload:/account",
+        after_dead_letter = "continue",
         messages_per_transaction = 8
     )]
     async fn bookkeeping(

@@ -173,7 +173,14 @@ impl<'a, Db: TestDatabase> Operator<'a, Db> {
         let Some(letter) = self.dead_letter(rng).await? else {
             return Ok(0);
         };
-        let outcome = self.admin.dead_letters().replay(letter.id).await?;
+        let letters = self.admin.dead_letters();
+        let outcome = match letters.replay(letter.id).await {
+            // The verdict exempts replays from the order.
+            Err(error) if error.to_string().contains("later messages") => {
+                letters.force_replay(letter.id).await?
+            }
+            outcome => outcome?,
+        };
         Ok((outcome == ReplayOutcome::Queued).into())
     }
 

@@ -80,7 +80,7 @@ pub(crate) trait Failing: SoakDatabase {
 
 on_each_database!(
     // Kills must not use up the attempts, because a dead letter lets later messages pass.
-    #[inbox_handler(consumer = "billing", order_by = "payload:/account", max_attempts = 100)]
+    #[inbox_handler(consumer = "billing", order_by = "payload:/account", max_attempts = 100, after_dead_letter = "continue")]
     async fn charge(
         order: OrderPlaced,
         tx: &mut Tx<Db>,

@@ -26,6 +26,8 @@ use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, Place, SourceConfig, State, Tx,
     inbox_handler,
 };
+use rdkafka::Message as _;
+use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::mocking::MockCluster;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sqlx::Postgres;
@@ -582,6 +584,49 @@ async fn a_header_name_that_is_not_utf8_does_not_stop_the_source() {
     running.stop().await;
     for id in ["m-0", "m-1", "m-2"] {
         sandbox.assert_stored_once(id).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_is_published_as_it_was_received() {
+    let (from, to) = (TestTopic::new(1).await, TestTopic::new(1).await);
+    let keys: [&[u8]; 4] = [
+        &[0, 0, 0, 0, 9, 14],
+        &[0xff],
+        b"text",
+        "\u{fffd}ff".as_bytes(),
+    ];
+    for key in keys {
+        assert_eq!(from.publish_raw(key, 1, &[], b"{}").await, 0);
+    }
+    let mut assignment = from
+        .source()
+        .open(NonZeroUsize::MIN.saturating_add(7))
+        .await
+        .unwrap();
+    for _ in keys {
+        let received = assignment
+            .deliveries
+            .next()
+            .await
+            .unwrap()
+            .unwrap()
+            .envelope;
+        to.publish(order("m").key(received.key.unwrap())).await;
+    }
+
+    let reader: StreamConsumer = rdkafka::ClientConfig::new()
+        .set("bootstrap.servers", environment("KAFKA_BROKERS"))
+        .set("group.id", unique("reader"))
+        .create()
+        .unwrap();
+    let mut start = rdkafka::TopicPartitionList::new();
+    start
+        .add_partition_offset(&to.name, 0, rdkafka::Offset::Beginning)
+        .unwrap();
+    reader.assign(&start).unwrap();
+    for key in keys {
+        assert_eq!(reader.recv().await.unwrap().key(), Some(key));
     }
 }
 

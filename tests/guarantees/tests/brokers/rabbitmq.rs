@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use inbox_guarantees::dispatch::{
     Serve as _, assert_runs, held_order, in_one_transaction, is_shared,
 };
-use inbox_guarantees::proxy::{AtCommit, Proxied};
+use inbox_guarantees::proxy::{AtCommit, FaultProxy, Proxied};
 use inbox_guarantees::rabbitmq::{TestQueue, close_connections};
 use inbox_guarantees::recorded::Record;
 use inbox_guarantees::servers::OwnServer;
@@ -18,6 +18,7 @@ use inbox_runtime::__internal::Handler;
 use inbox_runtime::brokers::rabbitmq::{QueueKind, RabbitMqSource};
 use inbox_runtime::config::RetryPolicy;
 use inbox_runtime::extract::Attempt;
+use inbox_runtime::monitor::Condition;
 use inbox_runtime::{
     Envelope, HandlerError, Inbox, InboxBuilder, MessageId, State, Tx, inbox_handler,
 };
@@ -575,6 +576,39 @@ async fn lost_commits_and_outages_do_not_spend_the_delivery_limit_on_postgres() 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_commits_and_outages_do_not_spend_the_delivery_limit_on_mysql() {
     lost_commits_and_outages(mysql::charge::handler()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_that_is_lost_during_an_outage_stays_closed_until_the_database_is_back() {
+    let sandbox = Postgres::fresh(5).await;
+    let (queue, dead) = limited_queue().await;
+    let (database, options) = Postgres::proxy_to(&sandbox).await;
+    let broker = FaultProxy::to(queue.server()).await;
+    let pool = PoolOptions::<Postgres>::new()
+        .acquire_timeout(Duration::from_millis(200))
+        .connect_lazy_with(options);
+    let builder = Inbox::builder(pool).serve(postgres::charge::handler());
+    let source = queue.source_through(broker.address());
+    let (builder, record) = recorded(builder.fast_polls(), &Runs::new(), source);
+    let running = builder.start().await;
+    queue.until_consumed_by(1).await;
+    database.refuse();
+    queue.publish(order("m-1")).await;
+    let monitor = running.monitor();
+    eventually("the message meets the outage", || async {
+        record.deliveries("m-1") == 1 && monitor.health().database != Condition::Up
+    })
+    .await;
+    // The broker closes a channel like this after each `consumer_timeout`.
+    for _ in 0..6 {
+        broker.cut();
+        tokio::time::sleep(Duration::from_millis(400)).await;
+    }
+    assert_eq!(record.deliveries("m-1"), 1);
+    database.accept();
+    sandbox.until_count(1, "ledger").await;
+    running.stop().await;
+    assert_eq!(dead.take().await, None);
 }
 
 mod slow {

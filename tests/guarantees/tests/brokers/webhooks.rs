@@ -10,12 +10,16 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::Request;
 use futures_util::future::join_all;
+use inbox_guarantees::alerts::until_raised;
 use inbox_guarantees::http::{Client, Response};
 use inbox_guarantees::proxy::Proxied as _;
 use inbox_guarantees::{
     BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, bill, eventually,
 };
+use inbox_runtime::admin::Filter;
 use inbox_runtime::brokers::webhooks::{GitHub, Webhook};
+use inbox_runtime::config::CircuitBreaker;
+use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{HandlerError, Inbox, MessageId, State, Tx, inbox_handler};
 use sqlx::{PgPool, Postgres};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -46,6 +50,8 @@ const BROKEN: Signed = (
 
 #[derive(Default)]
 struct Clerk {
+    /// Counts the requests that the endpoints have received.
+    requests: AtomicU32,
     runs: AtomicU32,
     /// No handler can finish while a test holds this lock.
     gate: Mutex<()>,
@@ -105,14 +111,21 @@ impl Site {
             .body_timeout(Duration::MAX)
             .deadline(Duration::from_mins(5));
         let us = Webhook::new("/us", GitHub::new(SECRET)).deadline(Duration::from_secs(1));
-        let router = eu.router().merge(us.router());
         let clerk = Arc::<Clerk>::default();
+        let counting = Arc::clone(&clerk);
+        let count = axum::middleware::map_request(move |request: Request<Body>| {
+            counting.requests.fetch_add(1, Ordering::SeqCst);
+            ready(request)
+        });
+        let router = eu.router().merge(us.router()).layer(count);
         let inbox = Inbox::builder(pool)
             .source("eu", eu)
             .source("us", us)
             .register(inline::handler())
             .register(stored::handler())
             .state(Arc::clone(&clerk))
+            .fast_polls()
+            .circuit_breaker(CircuitBreaker::default())
             .retention(Duration::from_hours(31 * 24));
         let running = inbox.start().await;
         running.until_ready().await;
@@ -258,9 +271,18 @@ async fn an_unprocessable_request_is_dead_lettered_and_gets_a_success_response()
     let (site, sandbox) = Site::new().await;
     assert_eq!(site.post("eu/1", "fork", ORDER).await, 200);
     assert_eq!(site.post("eu/2", "inline", NO_ORDER).await, 200);
+    assert_eq!(site.post("eu/3", "inline", BROKEN).await, 200);
+    assert_eq!(site.post("eu/", "inline", ORDER).await, 200);
+    assert_eq!(site.post("eu/", "stored", OTHER_ORDER).await, 200);
     assert_eq!(
         sandbox.dead_letters().await,
-        ["unknown_type", "undecodable"]
+        [
+            "unknown_type",
+            "undecodable",
+            "undecodable",
+            "invalid_id",
+            "invalid_id"
+        ]
     );
     site.ends_having_billed(&sandbox, &[""; 0]).await;
 }
@@ -274,8 +296,6 @@ async fn a_rejected_request_writes_nothing_and_logs_no_secret() {
             site.post("eu/1", event, (OTHER_ORDER.0, ORDER.1)).await,
             401
         );
-        assert_eq!(site.post("eu/1", event, BROKEN).await, 400);
-        assert_eq!(site.post("eu/", event, ORDER).await, 400, "{event}");
     }
     for (head, status) in [
         ("PUT /eu HTTP/1.1", "405"),
@@ -324,6 +344,73 @@ async fn senders_are_told_to_retry_during_an_outage() {
     site.ends_having_billed(&sandbox, &ids).await;
 }
 
+#[tokio::test]
+async fn a_paused_consumer_keeps_its_requests_until_it_is_resumed() {
+    let (site, sandbox) = Site::new().await;
+    let admin = sandbox.admin().await;
+    admin.pause("billing").await.unwrap();
+    let mut ids = Vec::new();
+    // The first ones may run before the process has noticed the pause.
+    while sandbox.count("inbox_messages").await == 0 {
+        ids.push(format!("eu/{}", ids.len()));
+        assert_eq!(site.post(&ids[ids.len() - 1], "inline", ORDER).await, 200);
+    }
+    let billed = sandbox.ledger_total().await;
+    ids.extend((0..24).map(|n| format!("eu/paused-{n}")));
+    let statuses = join_all(ids.iter().map(|id| site.post(id, "inline", ORDER))).await;
+    assert!(statuses.iter().all(|it| *it == 200), "{statuses:?}");
+    assert_eq!(sandbox.ledger_total().await, billed);
+    admin.resume("billing").await.unwrap();
+    site.ends_having_billed(&sandbox, &ids).await;
+}
+
+#[tokio::test]
+async fn a_stop_during_a_burst_keeps_every_request_for_the_next_start() {
+    let (site, sandbox) = Site::new().await;
+    let gate = site.clerk.gate.lock().await;
+    let ids = Vec::from_iter((0..24).map(|n| format!("eu/{n}")));
+    let posts = ids.iter().map(|id| send(site.request(id, "inline", ORDER)));
+    let responses = tokio::spawn(join_all(Vec::from_iter(posts)));
+    let arrived = || site.clerk.requests.load(Ordering::SeqCst);
+    eventually("all have arrived", || ready(arrived() == 24)).await;
+    // The handlers that run are released only after the others have been parked.
+    tokio::join!(site.running.stop(), async {
+        eventually("requests are parked", || async {
+            sandbox.count("inbox_messages").await > 0
+        })
+        .await;
+        drop(gate);
+    });
+    let statuses = Vec::from_iter(responses.await.unwrap().iter().map(|it| it.status));
+    assert_eq!(statuses, [200; 24]);
+    let site = Site::on(sandbox.another_pool(12).await).await;
+    site.ends_having_billed(&sandbox, &ids).await;
+}
+
+#[tokio::test]
+async fn an_open_breaker_turns_no_request_away() {
+    let (site, sandbox) = Site::new().await;
+    for n in 0..10 {
+        assert_eq!(
+            site.post(&format!("eu/bad-{n}"), "inline", NO_ORDER).await,
+            200
+        );
+    }
+    // Only rows can open it, because a sender cannot be made to wait.
+    let (letters, all) = (
+        sandbox.admin().await.dead_letters(),
+        Filter::new().all_consumers(),
+    );
+    letters.replay_all(&all, drop).await.unwrap();
+    until_raised(&site.running.monitor(), AlertKind::BreakerOpen).await;
+    assert_eq!(site.post("eu/bad", "inline", NO_ORDER).await, 200);
+    assert_eq!(site.post("eu/", "inline", ORDER).await, 200);
+    let ids = Vec::from_iter((0..24).map(|n| format!("eu/{n}")));
+    let statuses = join_all(ids.iter().map(|id| site.post(id, "inline", ORDER))).await;
+    assert_eq!(statuses, [200; 24]);
+    site.ends_having_billed(&sandbox, &ids).await;
+}
+
 mod slow {
     use super::*;
 
@@ -367,7 +454,7 @@ async fn rejected_requests_are_counted_by_status_and_raise_no_alert() {
     for (id, body, status) in [
         ("eu/1", (ORDER.0, OTHER_ORDER.1), 401),
         ("eu/2", (ORDER.0, OTHER_ORDER.1), 401),
-        ("us/3", BROKEN, 400),
+        ("us/3", (BROKEN.0, ORDER.1), 401),
         ("eu/4", ORDER, 200),
     ] {
         assert_eq!(site.post(id, "inline", body).await, status);
@@ -378,6 +465,6 @@ async fn rejected_requests_are_counted_by_status_and_raise_no_alert() {
         .rejected
         .iter()
         .map(|it| (&*it.source, it.status, it.count));
-    assert_eq!(Vec::from_iter(rejected), [("eu", 401, 2), ("us", 400, 1)]);
+    assert_eq!(Vec::from_iter(rejected), [("eu", 401, 2), ("us", 401, 1)]);
     assert_eq!(status.alerts, []);
 }

@@ -109,10 +109,6 @@ impl<const SECONDS: u64> Rig for Webhooks<SECONDS> {
         Ok(self.sender.left.load(Ordering::SeqCst))
     }
 
-    fn refused(&self) -> u64 {
-        self.sender.refused.load(Ordering::SeqCst)
-    }
-
     async fn cut(&self) -> Result<(), BoxError> {
         self.sender.is_up.send_modify(|_| {});
         Ok(())
@@ -160,7 +156,6 @@ struct Sender {
     is_up: watch::Sender<bool>,
     in_flight: Semaphore,
     left: AtomicU64,
-    refused: AtomicU64,
 }
 
 impl Sender {
@@ -172,7 +167,6 @@ impl Sender {
             is_up: watch::Sender::new(true),
             in_flight: Semaphore::new(IN_FLIGHT),
             left: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
         }
     }
 
@@ -181,10 +175,6 @@ impl Sender {
         loop {
             let pause = match self.try_once(&message).await {
                 Some(response) if (200..300).contains(&response.status) => break,
-                Some(response) if response.status == 400 => {
-                    self.refused.fetch_add(1, Ordering::SeqCst);
-                    break;
-                }
                 Some(response) => retry_after(&response).unwrap_or(PAUSE),
                 None => PAUSE,
             };

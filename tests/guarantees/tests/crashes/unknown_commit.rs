@@ -303,7 +303,8 @@ mod slow {
             .build()
             .await
             .unwrap();
-        let monitor = inbox.monitor();
+        let (monitor, running) = (inbox.monitor(), Running::start(inbox));
+        running.until_ready().await;
         set("ALTER SYSTEM SET synchronous_standby_names = 'missing'").await;
         eventually("the server waits for a standby", || async {
             let texts = Postgres::texts(&admin, "SHOW synchronous_standby_names").await;
@@ -311,7 +312,6 @@ mod slow {
         })
         .await;
         sandbox.publish(order("m-1"));
-        let running = Running::start(inbox);
 
         eventually("COMMIT waits", || async {
             let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";

@@ -301,7 +301,12 @@ async fn post_slowly(
     calls.play(ids(&orders), tx).await
 }
 
-#[inbox_handler(consumer = "ledger", batch(max = 32), order_by = "key")]
+#[inbox_handler(
+    consumer = "ledger",
+    batch(max = 32),
+    order_by = "key",
+    after_dead_letter = "continue"
+)]
 async fn post_in_order(
     orders: Batch<OrderPlaced>,
     tx: &mut Tx<Postgres>,

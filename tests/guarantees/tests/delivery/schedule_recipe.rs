@@ -22,9 +22,7 @@ async fn settle(tick: Tick, tx: &mut Tx<Postgres>) -> Result<(), BoxError> {
 }
 
 fn configure(inbox: InboxBuilder<Postgres>) -> InboxBuilder<Postgres> {
-    let nightly = Cron::new("settle", "0 3 * * *")
-        .time_zone("Europe/Berlin")
-        .catch_up(Duration::from_hours(12));
+    let nightly = Cron::new("settle", "0 3 * * *").time_zone("Europe/Berlin");
     inbox.source("nightly", nightly).register(settle::handler())
 }
 

@@ -173,7 +173,9 @@ on_each_database_tiered!(
                         seen.fetch_add(1, Ordering::SeqCst);
                     }
                 });
-            running.push(inbox.start().await);
+            let started = inbox.start().await;
+            started.until_ready().await;
+            running.push(started);
         }
         brokers[0].publish("orders", order("m-1"));
         eventually("the first run", || async {

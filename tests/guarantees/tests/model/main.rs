@@ -28,7 +28,7 @@ use crate::operation::{Operation, Setup, Step, sequence};
 use crate::system::System;
 
 /// How long a step may take. Most differences only show when this limit expires, so shrinking uses a shorter one.
-/// That still exceeds the three seconds for which an inline delivery waits for rows that no process takes.
+/// That still exceeds the three seconds for which an inline delivery waits for the rows of its key.
 const STEP_LIMIT: Duration = Duration::from_secs(60);
 const SHRINKING_STEP_LIMIT: Duration = Duration::from_secs(4);
 const SHRINKING_LIMIT: Duration = Duration::from_mins(3);
@@ -76,6 +76,7 @@ async fn explore<Db: TestDatabase>() {
         "crashes",
         "purged claims",
         "parked behind a row",
+        "replays in order",
         "left their key",
         "Deploy",
         "ReplaceMailer",
@@ -173,6 +174,7 @@ impl Run {
             let events = &model.services[step.service].events;
             self.count("crashes", events.crashes.into());
             self.count("parked behind a row", events.parked_behind);
+            self.count("replays in order", events.replays_in_order);
             self.count("left their key", events.left_key);
         }
     }

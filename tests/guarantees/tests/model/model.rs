@@ -96,7 +96,7 @@ pub(crate) enum RowKind {
     /// It was parked without a key, or replayed without an earlier row.
     #[default]
     Parked,
-    /// It was parked with its key. The row acts like a stored one, but never blocks its key and cannot be rerun.
+    /// It was parked with its key. The row acts like a stored one, but cannot be rerun.
     ParkedInOrder,
     Stored,
 }
@@ -174,6 +174,8 @@ pub(crate) struct Message {
     is_rerunning: bool,
     /// Whether its dead letter records that the hook has run.
     is_compensated: bool,
+    /// Whether its row has a key. This outlasts the row's end.
+    has_place: bool,
     label: u32,
     claimed_on: u32,
     discarded_on: Option<u32>,
@@ -187,6 +189,12 @@ impl Message {
             _ => Typed::Own,
         };
         self.state.unrouted_letters[typed as usize] = Some(Letter::Open);
+    }
+
+    /// Returns `true` if it is a dead letter that the later messages of its key have been allowed to pass.
+    fn was_passed(&self) -> bool {
+        let State { letter, row, .. } = self.state;
+        self.has_place && letter == Some(Letter::Open) && row.is_none() && !self.is_rerunning
     }
 
     fn forget_letter(&mut self) {
@@ -206,6 +214,8 @@ pub(crate) struct Events {
     pub(crate) ordered_effects: Vec<usize>,
     /// The number of inline deliveries that are parked behind a row of their key.
     pub(crate) parked_behind: usize,
+    /// The number of replays that run in their place in a key.
+    pub(crate) replays_in_order: usize,
     /// The number of rows that lose their key, because they came too early.
     pub(crate) left_key: usize,
     /// Whether more than one result would be correct, which rules the step out.
@@ -312,9 +322,9 @@ impl Model {
             }
             Replay(_) | Forget => pick(&|it| it.state.letter.is_some())?,
             Discard => pick(&|it| it.state.letter.is_some() && !it.state.is_discarded())?,
-            ForceReplay(_) => {
-                pick(&|it| it.state.letter == Some(Letter::Late) && it.state.effects == 0)?
-            }
+            ForceReplay(_) => pick(&|it| {
+                (it.state.letter == Some(Letter::Late) || it.was_passed()) && it.state.effects == 0
+            })?,
             RetryNow(_) => pick(&|it| it.state.row == DELAYED)?,
             ReplayUnrouted(_) => {
                 pick(&|it| it.state.open_unrouted().is_some() && service.is_covered(it))?
@@ -498,6 +508,10 @@ impl Service {
                 }
             }
             Rerun(_) => self.rerun(number),
+            Replay(_) if self.messages[number].was_passed() => self.events.is_refused = true,
+            ForceReplay(_) if self.messages[number].was_passed() => {
+                self.replay(number, Letter::Open)
+            }
             Replay(_) => self.replay(number, Letter::Open),
             ForceReplay(_) => self.replay(number, Letter::Late),
             RetryNow(_) => self.state(number).row = DUE,
@@ -674,6 +688,7 @@ impl Service {
             self.order.retain(|&it| it != number);
             let message = &mut self.messages[number];
             (message.row_kind, message.is_retry) = (RowKind::Parked, false);
+            message.has_place = false;
         }
         match behavior {
             _ if is_late => self.state(number).letter = Some(Letter::Late),
@@ -688,7 +703,14 @@ impl Service {
             Behavior::Fail | Behavior::Postpone | Behavior::TooEarly => {
                 self.state(number).row = DELAYED;
             }
-            Behavior::Reject => self.reject(number),
+            Behavior::Reject => {
+                self.reject(number);
+                if keeps_key && state.row.is_none() {
+                    self.order.retain(|&it| it != number);
+                    self.add_keyed_row(number, RowKind::ParkedInOrder, false);
+                    self.state(number).row = Some(Row::Blocking);
+                }
+            }
             _ if self.commit(number) => {
                 self.events
                     .ordered_effects
@@ -710,7 +732,7 @@ impl Service {
         let head = rows
             .find(|it| !matches!(it.state.row, Some(Row::Blocked { .. })))
             .unwrap();
-        // The delivery would stay in memory until the lease expires, because the head seems to be running.
+        // The delivery would first stay in memory for seconds, because the head seems to be running.
         let is_held = head.state.row == Some(Row::Leased) && !head.is_retry;
         // If the rows finish first, it runs inline. After these outcomes, it would then have another kind of row.
         let may_run_inline = head.state.row == DUE && self.handles(head.topic);
@@ -736,6 +758,7 @@ impl Service {
         let message = &mut self.messages[number];
         message.state.row = Some(Row::Blocked { is_due });
         (message.row_kind, message.is_retry) = (kind, !is_due);
+        message.has_place = true;
         self.order.push(number);
     }
 
@@ -745,11 +768,23 @@ impl Service {
             behavior,
             is_rerunning,
             row_kind,
+            topic,
             ..
         } = self.messages[number];
         let has_ended = state.is_claimed || (state.is_discarded() && state.stops_copies());
         let is_ordered = self.order.contains(&number);
-        let dead = (is_ordered && row_kind == RowKind::Stored).then_some(Row::Blocking);
+        let mut versions = self
+            .running
+            .iter()
+            .filter(|it| it.topics().contains(&topic));
+        let blocks = |it: &Version| is_ordered && (self.is_stored(*it) || self.keeps_order(*it));
+        let dead = versions.next().is_some_and(blocks).then_some(Row::Blocking);
+        let ends_dead =
+            state.is_dead() || matches!(behavior, Behavior::Reject | Behavior::TransformRejects);
+        self.events.is_racy |= ends_dead && versions.any(|it| blocks(it) != dead.is_some());
+        if state.letter == Some(Letter::Replayed) && is_ordered {
+            self.events.replays_in_order += 1;
+        }
         self.state(number).row = if behavior == Behavior::TransformFails {
             DELAYED
         } else if has_ended && !is_rerunning {
@@ -768,6 +803,7 @@ impl Service {
             DELAYED
         } else if behavior == Behavior::TooEarly {
             self.order.retain(|&it| it != number);
+            self.messages[number].has_place = false;
             self.events.left_key += usize::from(is_ordered);
             DELAYED
         } else if self.commit(number) {

@@ -50,7 +50,7 @@ pub(crate) enum Operation {
     /// Runs a processed stored message again.
     Rerun(Behavior),
     Replay(Behavior),
-    /// Forces the replay of a late message that has had no effect.
+    /// Forces the replay of a message that has had no effect, but is late or has been passed in its key.
     ForceReplay(Behavior),
     RetryNow(Behavior),
     /// Replays a dead letter that has no consumer.

@@ -192,7 +192,7 @@ impl<Db: TestDatabase> System<Db> {
              UNION ALL SELECT concat_ws(' ', min(destination), 'sent'), 0 FROM inbox_outbox
                  WHERE is_local = 0 GROUP BY message_id HAVING count(sent_at) = count(*)
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id,
-                 CASE WHEN is_stored = 2 THEN 'parked' WHEN length(payload) > 0 THEN 'kept' ELSE 'erased' END), 0
+                 CASE WHEN is_stored >= 2 THEN 'parked' WHEN length(payload) > 0 THEN 'kept' ELSE 'erased' END), 0
                  FROM inbox_messages WHERE status = 'done'
              UNION ALL SELECT concat_ws(' ', consumer_name, message_id, 'keyed', is_stored), id FROM inbox_messages
                  WHERE status NOT IN ('done', 'dead') AND ordering_key IS NOT NULL
@@ -252,7 +252,7 @@ impl<Db: TestDatabase> System<Db> {
                 ["erased"] => _ = snapshot.done_rows.insert(number, DoneRow::Erased),
                 ["parked"] => _ = snapshot.done_rows.insert(number, DoneRow::ParkedInOrder),
                 ["keyed", "1"] => snapshot.keyed_rows.push((number, RowKind::Stored)),
-                ["keyed", "2"] => snapshot.keyed_rows.push((number, RowKind::ParkedInOrder)),
+                ["keyed", "2" | "3"] => snapshot.keyed_rows.push((number, RowKind::ParkedInOrder)),
                 ["claim"] if !state.is_claimed => state.is_claimed = true,
                 ["letter", "unrouted", typed, ref reason @ ..] => {
                     let letter = match reason {

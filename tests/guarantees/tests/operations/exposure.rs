@@ -1,6 +1,8 @@
 //! The tables are closed to everyone, and to the roles that hosts such as Supabase offer over HTTP.
 
-use inbox_guarantees::alerts::AlertsExt as _;
+use std::time::Duration;
+
+use inbox_guarantees::alerts::{AlertsExt as _, until_cleared, until_raised};
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, environment};
 use inbox_runtime::admin::Admin;
 use inbox_runtime::monitor::AlertKind;
@@ -16,18 +18,18 @@ async fn ignore(_: OrderPlaced, _: &mut Tx<Postgres>) -> sqlx::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_tables_get_no_default_privileges_of_the_web_roles() {
     let server = PgPool::connect_lazy(&environment("POSTGRES_ADMIN_URL")).unwrap();
-    for role in ["anon", "authenticated"] {
+    for role in ["anon", "anonymous", "authenticated"] {
         let create =
             format!("DO $$ BEGIN CREATE ROLE {role}; EXCEPTION WHEN duplicate_object THEN END $$");
         Postgres::run(&server, &create).await;
     }
     let sandbox = Postgres::fresh(6).await;
     sandbox
-        .run("CREATE SCHEMA web; GRANT USAGE ON SCHEMA web TO anon, authenticated")
+        .run("CREATE SCHEMA web; GRANT USAGE ON SCHEMA web TO anon, anonymous, authenticated")
         .await;
     for objects in ["TABLES", "SEQUENCES"] {
         let grant = format!(
-            "ALTER DEFAULT PRIVILEGES IN SCHEMA web GRANT ALL ON {objects} TO anon, authenticated"
+            "ALTER DEFAULT PRIVILEGES IN SCHEMA web GRANT ALL ON {objects} TO anon, anonymous, authenticated"
         );
         sandbox.run(&grant).await;
     }
@@ -72,4 +74,21 @@ async fn open_tables_stop_a_new_installation_and_raise_an_alert_in_others() {
     assert!(has_alert().await);
     let report = check().await;
     assert!(report.problems.is_empty() && report.warnings.concat().contains(revoke));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_under_a_running_service_raises_an_alert() {
+    let sandbox = Postgres::fresh(6).await;
+    let inbox = sandbox.inbox().poll_interval(Duration::from_millis(10));
+    let running = inbox.register(ignore::handler()).start().await;
+    let monitor = running.monitor();
+    sandbox
+        .run("GRANT SELECT ON inbox_messages TO PUBLIC")
+        .await;
+    until_raised(&monitor, AlertKind::UnsafeSetup).await;
+    sandbox
+        .run("REVOKE ALL ON inbox_messages FROM PUBLIC")
+        .await;
+    until_cleared(&monitor, AlertKind::UnsafeSetup).await;
+    running.stop().await;
 }

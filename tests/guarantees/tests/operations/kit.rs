@@ -7,9 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_guarantees::script::ScriptDatabase as _;
-use inbox_guarantees::{
-    EventLog, OrderPlaced, Sandbox, TestDatabase, on_each_database_tiered, order,
-};
+use inbox_guarantees::{OrderPlaced, Sandbox, TestDatabase, on_each_database_tiered, order};
 use inbox_runtime::brokers::rabbitmq::RabbitMq;
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::handler::HandlerFn;
@@ -513,17 +511,15 @@ async fn misordered(_: OrderPlaced, _tx: &mut Tx<sqlx::Postgres>) -> sqlx::Resul
 }
 
 #[tokio::test]
-async fn an_ordering_key_that_is_not_found_is_named_once() {
-    let ((log, _guard), sandbox) = (EventLog::of_thread(), sqlx::Postgres::fresh(2).await);
+async fn an_ordering_key_that_is_not_found_is_named() {
+    let sandbox = sqlx::Postgres::fresh(2).await;
     let inbox =
         TestInbox::start(&sandbox.pool, |inbox| inbox.register(misordered::handler())).await;
-    let outcomes = inbox.deliver_all(["m-1", "m-2"].map(order)).await;
-    assert_eq!(outcomes, [TestOutcome::Processed, TestOutcome::Processed]);
-    assert_eq!(
-        log.text()
-            .matches(r#"`order_by = "payload:/acount"`"#)
-            .count(),
-        1
+    let outcome = inbox.deliver(order("m-1")).await;
+    let names_it = |text: &str| text.contains(r#"`order_by = "payload:/acount"`"#);
+    assert!(
+        matches!(&outcome, TestOutcome::DeadLetter(text) if names_it(text)),
+        "{outcome:?}"
     );
 }
 

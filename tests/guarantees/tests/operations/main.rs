@@ -61,6 +61,7 @@ mod upgrades;
 
 #[cfg(feature = "servers")]
 mod slow {
+    mod failing_keys;
     mod growth;
     mod locks;
     mod made_by_hand;

@@ -609,7 +609,6 @@ mod sqlite_only {
 
 mod mysql_only {
     use super::*;
-    use inbox_guarantees::EventLog;
     use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
     use sqlx::{MySql, Pool};
 
@@ -710,23 +709,5 @@ mod mysql_only {
         assert_eq!(sandbox.number(done).await, 2);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(sandbox.number(stored).await, 0);
-    }
-
-    #[tokio::test]
-    async fn commits_that_a_crash_can_lose_are_reported_at_the_start() {
-        let (log, _guard) = EventLog::of_thread();
-        let sandbox = MySql::fresh(5).await;
-        let flush = "SELECT @@innodb_flush_log_at_trx_commit";
-        let flush = sandbox.number(flush).await;
-        sandbox
-            .inbox()
-            .serve(mysql::charge::handler())
-            .build()
-            .await
-            .unwrap();
-        let told = log
-            .text()
-            .contains(&format!("innodb_flush_log_at_trx_commit = {flush}"));
-        assert_eq!(told, flush != 1, "{}", log.text());
     }
 }

@@ -174,9 +174,15 @@ on_each_database_tiered!(
         );
 
         let a = a.dead_letter.unwrap().id;
-        for answer in [ReplayOutcome::Queued, ReplayOutcome::AlreadyQueued] {
-            assert_eq!(admin.dead_letters().replay(a).await.unwrap(), answer);
-        }
+        let letters = admin.dead_letters();
+        assert_eq!(
+            letters.force_replay(a).await.unwrap(),
+            ReplayOutcome::Queued
+        );
+        assert_eq!(
+            letters.replay(a).await.unwrap(),
+            ReplayOutcome::AlreadyQueued
+        );
         let refused = admin.dead_letters().discard(a).await;
         assert!(
             matches!(refused, Err(AdminError::ReplayQueued { .. })),

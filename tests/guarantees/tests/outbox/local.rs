@@ -62,7 +62,7 @@ async fn until_finished<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
 async fn replay_all<Db: TestDatabase>(sandbox: &Sandbox<Db>) {
     let letters = sandbox.admin().await.dead_letters();
     let all = Filter::new().all_consumers();
-    letters.replay_all(&all, drop).await.unwrap();
+    letters.force_replay_all(&all, drop).await.unwrap();
     until_finished(sandbox).await;
 }
 

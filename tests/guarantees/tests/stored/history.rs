@@ -47,7 +47,7 @@ on_each_server!(
         let billing = Filter::new().consumer("billing");
         admin
             .dead_letters()
-            .replay_all(&billing, drop)
+            .force_replay_all(&billing, drop)
             .await
             .unwrap();
         assert_eq!(fleet.rows("status = 'pending'").await, 1);

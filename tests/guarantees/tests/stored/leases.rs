@@ -230,3 +230,24 @@ mod beside_a_handler {
         }
     );
 }
+
+#[cfg(feature = "servers")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_whose_commit_is_cut_is_released_without_waiting_for_its_end() {
+    use inbox_guarantees::proxy::{AtCommit, Proxied as _};
+
+    let fleet = Fleet::<Postgres>::new().await;
+    let (proxy, options) = Postgres::proxy_to(&fleet.sandbox).await;
+    let worker = fleet.builder_on(sqlx::PgPool::connect_lazy_with(options), STORED);
+    let worker = worker
+        .source("orders", inbox_runtime::SourceConfig::without_broker())
+        .build()
+        .await
+        .unwrap();
+    fleet.store(STORED, &["a-1"]).await;
+    proxy.at_commits(&[AtCommit::CutAfter]);
+    let running = Running::start(worker);
+    fleet.expect(&["a-1"]).await;
+    assert_eq!((proxy.struck(), fleet.clerk.attempts("a-1")), (1, vec![1]));
+    running.stop().await;
+}

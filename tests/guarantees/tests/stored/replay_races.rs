@@ -8,7 +8,7 @@ use inbox_runtime::__internal::{HandlerSpec, Isolation};
 use inbox_runtime::admin::{AdminError, Filter};
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::testing::FailPoint;
-use inbox_runtime::{Envelope, HandlerError, SourceConfig};
+use inbox_runtime::{Envelope, HandlerError, Place, SourceConfig};
 
 use crate::fleet::{Fleet, Gate, INLINE, ORDERED, STORED, several_polls};
 
@@ -33,13 +33,16 @@ fn routes<Db: TestDatabase>() -> impl Iterator<Item = (&'static str, Route)> {
         .chain(has_snapshots.then_some(("repeatable read", Route::Broker(snapshot))))
 }
 
+/// Its dead letters block their keys, so a replay needs no force.
+const ORDERED_BY_KEY: HandlerSpec = STORED.order_by(const { &Place::KeyProperty });
+
 impl<Db: TestDatabase> Fleet<Db> {
     /// Starts an inbox, and has it reject the original of each id.
     async fn reject_originals(&self, route: Route, ids: &[String]) -> Running {
         let inbox = match route {
             Route::Broker(spec) => self.inbox(*spec),
-            Route::Local { .. } => self
-                .builder(STORED)
+            Route::Local { has_key } => self
+                .builder(if has_key { ORDERED_BY_KEY } else { STORED })
                 .source("billing", SourceConfig::local()),
         };
         self.clerk.fail(|_| Some(HandlerError::reject("a bug")));

@@ -21,6 +21,10 @@ mod lost_updates;
 #[cfg(feature = "servers")]
 mod middleware;
 #[cfg(feature = "servers")]
+mod mysql_engines;
+#[cfg(feature = "servers")]
+mod mysql_locks;
+#[cfg(feature = "servers")]
 mod mysql_round_trips;
 #[cfg(feature = "servers")]
 mod pool_hooks;
@@ -28,6 +32,8 @@ mod pool_hooks;
 mod pool_level;
 #[cfg(feature = "servers")]
 mod pooler;
+#[cfg(feature = "servers")]
+mod pooler_later;
 #[cfg(feature = "servers")]
 mod pooler_pause;
 #[cfg(feature = "servers")]

@@ -107,7 +107,7 @@ async fn both_sessions(pool: &PgPool) -> [sqlx::PgTransaction<'static>; 2] {
 }
 
 /// Asserts that neither server session has leftover state.
-async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
+pub(super) async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
     let default = default_state(sandbox).await;
     for mut session in both_sessions(pool).await {
         assert_eq!(session_state(&mut session).await, default);
@@ -117,10 +117,10 @@ async fn assert_untouched(pool: &PgPool, sandbox: &Sandbox<Postgres>) {
 
 /// Other clients of the pooler, which keep checking their sessions. Each check also drops the unnamed statement, so a
 /// query fails if it is prepared and run outside a transaction.
-struct Neighbors(JoinSet<()>);
+pub(super) struct Neighbors(JoinSet<()>);
 
 impl Neighbors {
-    async fn start(sandbox: &Sandbox<Postgres>) -> Self {
+    pub(super) async fn start(sandbox: &Sandbox<Postgres>) -> Self {
         let (mut tasks, default) = (JoinSet::new(), default_state(sandbox).await);
         for default in [default.clone(), default] {
             let mut conn = through_pooler(sandbox).connect().await.unwrap();
@@ -133,7 +133,7 @@ impl Neighbors {
         Self(tasks)
     }
 
-    fn assert_undisturbed(mut self) {
+    pub(super) fn assert_undisturbed(mut self) {
         self.0.try_join_next().transpose().unwrap();
     }
 }

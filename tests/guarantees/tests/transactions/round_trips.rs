@@ -315,7 +315,7 @@ async fn a_worker_that_released_its_connection_needs_three_round_trips_for_the_n
     // an empty transaction.
     let expected = [
         0,
-        9 - usize::from(worker.is_13),
+        10 - usize::from(worker.is_13),
         1,
         3 + CLAIM,
         OWN,

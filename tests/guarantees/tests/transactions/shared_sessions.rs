@@ -285,18 +285,19 @@ mod slow {
             sandbox.publish(order(&id));
         }
         let running = sandbox.inbox().register(dawdle::handler()).start().await;
-        for _ in 0..3 {
-            let before = sandbox.ledger_total().await;
-            eventually("the worker is busy", || async {
-                sandbox.ledger_total().await > before
-            })
-            .await;
-            sandbox
-                .run("UPDATE accounts SET balance = balance + 1 WHERE id = 'acc-2'")
-                .await;
+        // Requests arrive ten times a second, so many of them wait for each pause.
+        let pool = sandbox.another_pool(60).await;
+        let mut writes = tokio::task::JoinSet::new();
+        for _ in 0..150 {
+            let write = sqlx::query("UPDATE accounts SET balance = balance + 1 WHERE id = 'acc-2'");
+            let pool = pool.clone();
+            writes.spawn(async move { write.execute(&pool).await.unwrap() });
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
+        writes.join_all().await;
         running.stop().await;
-        assert_eq!(sandbox.balance("acc-2").await, 3);
+        assert_eq!(sandbox.balance("acc-2").await, 150);
+        assert!(sandbox.ledger_total().await > 5);
         assert!(sandbox.ledger_total().await < 100);
     }
 }

@@ -54,36 +54,38 @@ async fn the_check_warns_and_a_new_installation_is_refused_until_commits_wait_fo
     );
     MySql::run(&primary, &wait).await;
     eventually("the warning ends", || async { !warns("a failover").await }).await;
+    let ordinary = "CREATE USER plain@127.0.0.1 IDENTIFIED BY 'inbox'; GRANT ALL ON inbox.* TO plain@127.0.0.1";
+    MySql::run(&primary, ordinary).await;
+    let options = Clone::clone(&*primary.connect_options()).username("plain");
+    let report = Admin::check(&MySqlPool::connect_lazy_with(options), &Tables::default()).await;
+    let report = format!("{:?}", report.unwrap());
+    assert!(!report.contains("failover"), "{report}");
     relay().build().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_binary_log_that_is_not_flushed_by_default_is_refused_until_it_is_accepted() {
-    let server = OwnServer::start_with("mysql", "MYSQL_EXTRA_CONF", "log_bin = binlog");
+async fn commits_that_are_not_flushed_are_refused_until_that_is_accepted() {
+    let settings = "log_bin = binlog\ninnodb_flush_log_at_trx_commit = 0";
+    let server = OwnServer::start_with("mysql", "MYSQL_EXTRA_CONF", settings);
     let pool = MySqlPool::connect_lazy(&server.url("MYSQL_URL")).unwrap();
     inbox_runtime::migrate(&pool).await.unwrap();
     let report = Admin::check(&pool, &Tables::default()).await.unwrap();
-    assert_eq!(
-        report.warnings.concat().matches("sync_binlog = 0").count(),
-        1
-    );
-
-    // On MySQL, that value is the operator's choice.
-    let is_default = MySql::number(&pool, "SELECT VERSION() LIKE '%MariaDB%'").await == 1;
     let broker = MemoryBroker::new();
     let relay = || Inbox::builder(pool.clone()).relay(broker.clone());
-    let refusal = relay().build().await.err().map(|error| error.to_string());
-    assert_eq!(
-        refusal.map(|text| text.contains("sync_binlog = 0")),
-        is_default.then_some(true)
-    );
+    let refusal = relay().build().await.unwrap_err().to_string();
+    for setting in ["sync_binlog = 0", "innodb_flush_log_at_trx_commit = 0"] {
+        assert_eq!(report.warnings.concat().matches(setting).count(), 1);
+        assert!(refusal.contains(setting), "{refusal}");
+    }
 
     let has_alert = async |builder: inbox_runtime::InboxBuilder<MySql>| {
         let health = builder.build().await.unwrap().monitor().health();
         health.alerts.has(AlertKind::UnsafeSetup)
     };
     assert!(!has_alert(relay().durability(Durability::primary())).await);
-    assert_eq!(has_alert(relay()).await, is_default);
-    MySql::run(&pool, "SET GLOBAL sync_binlog = 1").await;
+    for setting in ["sync_binlog", "innodb_flush_log_at_trx_commit"] {
+        assert!(has_alert(relay()).await, "{setting}");
+        MySql::run(&pool, &format!("SET GLOBAL {setting} = 1")).await;
+    }
     assert!(!has_alert(relay()).await);
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::alerts::{AlertsExt as _, until_cleared, until_raised};
 use inbox_guarantees::replication::{Cluster, Replication};
 use inbox_guarantees::{OrderPlaced, Running, TestDatabase as _, eventually, from_orders, order};
 use inbox_runtime::admin::Admin;
@@ -131,15 +131,16 @@ async fn an_asynchronous_standby_stops_a_new_installation_and_raises_an_alert_in
         let inbox = cluster.sandbox.inbox_on(cluster.pool("billing", 8));
         inbox.register(book::handler())
     };
-    for privileges in [
-        "GRANT pg_read_all_stats TO inbox",
-        "REVOKE pg_read_all_stats FROM inbox",
+    // While the states are hidden, the client may be no standby, and waiting for it would never end.
+    let (grant, wait) = ("GRANT pg_read_all_stats TO inbox", "standbys(1)");
+    for (privileges, remedy, not) in [
+        ("REVOKE pg_read_all_stats FROM inbox", grant, wait),
+        (grant, wait, grant),
     ] {
         Postgres::run(&cluster.admin, privileges).await;
         let error = builder().build().await.unwrap_err().to_string();
-        for remedy in ["Durability::standbys(1)", "Durability::primary()"] {
-            assert!(error.contains(remedy), "{error}");
-        }
+        assert!(error.contains(remedy) && !error.contains(not), "{error}");
+        assert!(error.contains("Durability::primary()"), "{error}");
     }
     for (builder, has_alert) in [
         (builder().durability(Durability::primary()), false),
@@ -148,4 +149,31 @@ async fn an_asynchronous_standby_stops_a_new_installation_and_raises_an_alert_in
         let alerts = builder.build().await.unwrap().monitor().health().alerts;
         assert_eq!(alerts.has(AlertKind::UnsafeSetup), has_alert);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_is_added_later_raises_an_alert_until_commits_wait_for_one() {
+    let cluster = Cluster::start(Replication::Asynchronous).await;
+    let streams = async |count| {
+        let select = "SELECT count(*) FROM pg_stat_replication";
+        Postgres::number(&cluster.admin, select).await == count
+    };
+    cluster.cut_link();
+    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_replication";
+    Postgres::run(&cluster.admin, end).await;
+    eventually("the standby has gone", || streams(0)).await;
+    let inbox = cluster.sandbox.inbox_on(cluster.pool("billing", 8));
+    let inbox = inbox.register(book::handler()).poll_interval(POLL / 5);
+    let running = Running::start(inbox.build().await.unwrap());
+    cluster.link_with_delay(Duration::ZERO);
+    until_raised(&running.monitor(), AlertKind::UnsafeSetup).await;
+
+    for statement in [
+        "ALTER SYSTEM SET synchronous_standby_names = '*'",
+        "SELECT pg_reload_conf()",
+    ] {
+        Postgres::run(&cluster.admin, statement).await;
+    }
+    until_cleared(&running.monitor(), AlertKind::UnsafeSetup).await;
+    running.stop().await;
 }

@@ -1,8 +1,11 @@
 //! A message never overtakes an earlier, unfinished message of its key, and a key that waits holds up no other.
 
+mod dead_letters;
 mod generated;
+mod missing;
 mod retries;
 mod sources;
+mod stalls;
 mod waiting;
 
 use std::collections::{HashMap, VecDeque};
@@ -37,17 +40,21 @@ enum Run {
 
 /// The first runs of some messages. All other runs succeed.
 #[derive(Clone, Default)]
-struct Plan(Arc<Mutex<HashMap<String, VecDeque<Run>>>>);
+struct Plan {
+    runs: Arc<Mutex<HashMap<String, VecDeque<Run>>>>,
+    /// The size of each batch that has run.
+    batches: Arc<Mutex<Vec<usize>>>,
+}
 
 impl Plan {
     fn set(&self, id: &str, runs: impl IntoIterator<Item = Run>) {
         let runs = runs.into_iter().collect();
-        self.0.lock().unwrap().insert(id.to_owned(), runs);
+        self.runs.lock().unwrap().insert(id.to_owned(), runs);
     }
 
     /// Returns the statement that this run must execute, if it does not fail by itself.
     fn next(&self, id: &MessageId) -> Result<Option<&'static str>, HandlerError> {
-        let run = (self.0.lock().unwrap().get_mut(id.as_str())).and_then(VecDeque::pop_front);
+        let run = (self.runs.lock().unwrap().get_mut(id.as_str())).and_then(VecDeque::pop_front);
         Err(match run {
             None => return Ok(None),
             Some(Run::Sql(statement)) => return Ok(Some(statement)),
@@ -68,6 +75,7 @@ trait Handlers: TestDatabase {
 
     fn by_source() -> impl Handler<Db = Self>;
     fn by_payload() -> impl Handler<Db = Self>;
+    fn lenient() -> impl Handler<Db = Self>;
     fn shared() -> impl Handler<Db = Self>;
     fn batched() -> impl Handler<Db = Self>;
     fn with_steps() -> impl Handler<Db = Self>;
@@ -113,8 +121,14 @@ on_each_database!(
         book(&order, &id, tx, &plan).await
     }
 
+    #[inbox_handler(consumer = "ledger", order_by = "payload:/account", after_dead_letter = "continue")]
+    async fn lenient(order: OrderPlaced, tx: &mut Tx<Db>, id: MessageId, State(plan): State<Plan>) -> Result<(), HandlerError> {
+        book(&order, &id, tx, &plan).await
+    }
+
     #[inbox_handler(consumer = "ledger", batch(max = 8))]
     async fn batched(orders: Batch<OrderPlaced>, tx: &mut Tx<Db>, State(plan): State<Plan>) -> Result<(), HandlerError> {
+        plan.batches.lock().unwrap().push(orders.len());
         for order in &orders {
             book(order, order.id(), tx, &plan).await?;
         }
@@ -146,6 +160,10 @@ on_each_database!(
 
         fn by_payload() -> impl Handler<Db = Self> {
             by_payload::handler()
+        }
+
+        fn lenient() -> impl Handler<Db = Self> {
+            lenient::handler()
         }
 
         fn shared() -> impl Handler<Db = Self> {

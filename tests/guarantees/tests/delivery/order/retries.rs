@@ -2,7 +2,6 @@
 
 use inbox_guarantees::{BuilderExt as _, on_each_database_tiered};
 use inbox_runtime::__internal::Handler;
-use inbox_runtime::admin::Filter;
 use inbox_runtime::testing::{TestInbox, TestOutcome};
 use sqlx::Sqlite;
 
@@ -62,26 +61,6 @@ on_each_database_tiered!(
     #[tokio::test(flavor = "multi_thread")]
     async fn the_key_of_a_source_keeps_its_order_through_every_retry() {
         every_retry_keeps_the_order(Db::by_source()).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_dead_letter_ends_the_wait_and_its_replay_runs() {
-        let shop = Shop::<Db>::new().await;
-        shop.plan.set("a-0", [Run::RetryAfter(HOUR), Run::Reject]);
-        let running = shop.inbox().register(Db::by_payload()).start().await;
-        shop.publish(ids("a", 0..3));
-        shop.sandbox.until_acked().await;
-        assert_eq!(shop.booked("a").await, [""; 0]);
-        shop.retry_now().await;
-        shop.until_finished().await;
-        assert_eq!(shop.booked("a").await, ["a-1", "a-2"]);
-
-        let letters = shop.sandbox.admin().await.dead_letters();
-        let open = letters.list(&Filter::new()).await.unwrap().entries;
-        letters.replay(open[0].id).await.unwrap();
-        shop.until_finished().await;
-        assert_eq!(shop.booked("a").await, ["a-1", "a-2", "a-0"]);
-        running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

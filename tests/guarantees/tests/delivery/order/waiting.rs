@@ -15,10 +15,13 @@ const PREFETCH: usize = 32;
 const BACKLOG: usize = PREFETCH + PREFETCH / 2;
 
 /// Parks `a-0` for an hour, with this many messages behind it.
-async fn with_waiting_key<Db: Handlers>(behind: usize) -> (Shop<Db>, inbox_guarantees::Running) {
+async fn with_waiting_key<Db: Handlers>(
+    behind: usize,
+    prefetch: usize,
+) -> (Shop<Db>, inbox_guarantees::Running) {
     let shop = Shop::<Db>::new().await;
     shop.plan.set("a-0", [Run::RetryAfter(HOUR)]);
-    let inbox = shop.inbox().prefetch(PREFETCH).register(Db::by_source());
+    let inbox = shop.inbox().prefetch(prefetch).register(Db::by_source());
     let running = inbox.start().await;
     shop.publish(ids("a", 0..=behind));
     shop.publish(ids("b", 0..3));
@@ -28,7 +31,7 @@ async fn with_waiting_key<Db: Handlers>(behind: usize) -> (Shop<Db>, inbox_guara
 }
 
 async fn a_backlog_runs_in_order_after_a_restart<Db: Handlers>(behind: usize) {
-    let (shop, running) = with_waiting_key::<Db>(behind).await;
+    let (shop, running) = with_waiting_key::<Db>(behind, PREFETCH).await;
     running.stop().await;
     let running = shop.inbox().register(Db::by_source()).start().await;
     shop.publish(ids("a", [behind + 1]));
@@ -62,7 +65,8 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_busy_key_returns_to_the_inline_path_under_traffic() {
-        let (shop, running) = with_waiting_key::<Db>(BACKLOG).await;
+        // Even a slow machine must run more rows in three seconds than the prefetch holds.
+        let (shop, running) = with_waiting_key::<Db>(BACKLOG, 6).await;
         let monitor = running.monitor();
         let mut published = BACKLOG + 1;
         {
@@ -104,7 +108,7 @@ on_each_database!(
 
     #[tokio::test(flavor = "multi_thread")]
     async fn operators_see_a_waiting_key_with_its_head() {
-        let (shop, running) = with_waiting_key::<Db>(2).await;
+        let (shop, running) = with_waiting_key::<Db>(2, PREFETCH).await;
         let (admin, all) = (shop.sandbox.admin().await, Filter::new());
         let blocked = admin.messages().blocked(&all).await.unwrap().entries;
         let blocked = Vec::from_iter(blocked.iter().map(|key| {
@@ -141,17 +145,6 @@ on_each_database!(
         shop.until_finished().await;
         // A rerun would reach only the few messages that happened to wait.
         assert_eq!(admin.messages().count_processed(&all).await.unwrap(), 0);
-        running.stop().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_parked_head_that_an_older_version_has_stopped_blocks_only_until_the_next_message() {
-        let (shop, running) = with_waiting_key::<Db>(2).await;
-        let stop = "UPDATE inbox_messages SET status = 'stopped', next_attempt_at = stored_at WHERE message_id = 'a-0'";
-        shop.sandbox.run(stop).await;
-        shop.publish(["a-3"]);
-        shop.until_finished().await;
-        assert_eq!(shop.booked("a").await, ids("a", 1..4));
         running.stop().await;
     }
 );

@@ -16,7 +16,7 @@ const OPEN: [(&str, &str, bool); 12] = [
     ("committed-1", "handler_committed", false),
     ("exhausted-1", "attempts_exhausted", true),
     ("hooked-1", "rejected", true), // its hook has run
-    ("keyless-1", "no_ordering_key", true),
+    ("keyless-1", "no_ordering_key", false),
     ("late-1", "late", false),
     ("paid-1", "collision", false),
     ("rejected-1", "blocked", false),

@@ -24,9 +24,11 @@ async fn upgrade_and_process<Db: TestDatabase>(handler: HandlerFn<Db>) {
     let rerun = messages.rerun(&all, request, drop).await.unwrap();
     assert_eq!(rerun.queued, 0, "a parked message cannot be rerun");
     messages.retry_now(&all, drop).await.unwrap();
-    // The replay goes first and is rejected again, which must not block the key.
+    // The replay goes first and is rejected again.
     let letter = letters.list(&all).await.unwrap().entries[0].id;
-    assert_eq!(letters.replay(letter).await.unwrap(), ReplayOutcome::Queued);
+    letters.replay(letter).await.unwrap_err();
+    let forced = letters.force_replay(letter).await.unwrap();
+    assert_eq!(forced, ReplayOutcome::Queued);
 
     // The new message must wait for the rows, and the others are duplicates.
     for id in ["new-1", "waiting-2", "waiting-1", "head-1", "done-1"] {
@@ -49,7 +51,7 @@ async fn upgrade_and_process<Db: TestDatabase>(handler: HandlerFn<Db>) {
 }
 
 on_each_database_tiered!(
-    #[inbox_handler(consumer = "billing", order_by = "key")]
+    #[inbox_handler(consumer = "billing", order_by = "key", after_dead_letter = "continue")]
     async fn charge(
         order: OrderPlaced,
         tx: &mut Tx<Db>,

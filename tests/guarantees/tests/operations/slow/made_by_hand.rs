@@ -168,11 +168,11 @@ impl ByHand for Sqlite {
 
 /// Returns the migration of a database on one line, with single spaces.
 fn published(folder: &str) -> String {
-    let file = format!(
-        "{}/../../inbox-runtime/migrations/{folder}/0001_inbox.sql",
-        env!("CARGO_MANIFEST_DIR")
-    );
-    let sql = std::fs::read_to_string(file).unwrap();
+    let root = env!("CARGO_MANIFEST_DIR");
+    let files = std::fs::read_dir(format!("{root}/../../inbox-runtime/migrations/{folder}"));
+    let mut files = Vec::from_iter(files.unwrap().map(|it| it.unwrap().path()));
+    files.sort();
+    let sql = String::from_iter(files.iter().map(|it| std::fs::read_to_string(it).unwrap()));
     let lines = sql.lines().filter(|line| !line.starts_with("--"));
     let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
     // Some cases remove the primary key, which such a table requires.
