@@ -9,5 +9,7 @@ mod target;
 
 pub(crate) use absent::{Absent, Identity, identify};
 pub(crate) use builds::Builds;
-pub(crate) use route::{Begins, Route, Subscriber};
+#[cfg(feature = "cron")]
+pub(crate) use route::Begins;
+pub(crate) use route::{Route, Subscriber};
 pub(crate) use target::{Target, Targets};

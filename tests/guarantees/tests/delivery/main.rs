@@ -10,8 +10,8 @@ mod broker_ids;
 mod changing_messages;
 #[cfg(feature = "servers")]
 mod collisions;
-#[cfg(feature = "servers")]
 mod deploys;
+#[cfg(feature = "servers")]
 mod direct;
 mod duplicates;
 #[cfg(feature = "servers")]

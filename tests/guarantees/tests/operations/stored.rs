@@ -216,7 +216,7 @@ on_each_database_tiered!(
         assert_eq!(ledger(&sandbox).await, "a b c d");
         admin
             .dead_letters()
-            .replay_all(&Filter::new().all_consumers(), |_| {})
+            .force_replay_all(&Filter::new().all_consumers(), |_| {})
             .await
             .unwrap();
         assert_eq!(ledger(&sandbox).await, "a b c d e");

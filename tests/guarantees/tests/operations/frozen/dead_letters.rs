@@ -174,6 +174,9 @@ mod slow {
                 let entry = letters.list(&filter).await.unwrap().entries[0].id;
                 let replayed = letters.replay(entry).await;
                 assert_eq!(replayed.is_ok(), is_allowed, "{id} {reason}: {replayed:?}");
+                if reason == "no_ordering_key" {
+                    letters.force_replay(entry).await.unwrap();
+                }
             }
             sandbox.broker.publish_redelivered("orders", crashed());
             sandbox.until_acked().await;
