@@ -33,12 +33,17 @@ const EMPTY: &str = "
         ALTER TABLE inbox_messages ALTER COLUMN payload SET COMPRESSION default;
     END $$";
 
+/// Stands for a cloud disk or a synchronous standby. Commits that wait at the same time share it, as they would there.
+const COMMIT_DELAY: Duration = Duration::from_micros(1_500);
+
 /// How the clients reach the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Path {
     Direct,
     /// Through the proxy.
     Delayed,
+    /// Directly, to a server whose commits take [`COMMIT_DELAY`] longer.
+    SlowCommit,
 }
 
 impl Path {
@@ -49,6 +54,7 @@ impl Path {
         match self {
             Self::Direct => "loopback",
             Self::Delayed => "delayed",
+            Self::SlowCommit => "slow commit",
         }
     }
 }
@@ -114,7 +120,7 @@ impl Database {
     /// Returns the connection options for a client.
     pub(crate) fn place(&self, path: Path) -> PgConnectOptions {
         match path {
-            Path::Direct => self.options.clone(),
+            Path::Direct | Path::SlowCommit => self.options.clone(),
             Path::Delayed => self
                 .options
                 .clone()
@@ -146,10 +152,27 @@ impl Database {
     /// Ends all clients' sessions, resets the tables and flushes the server's pending writes.
     pub(crate) async fn empty(&self) -> Result<()> {
         let mut admin = self.admin_options.connect().await?;
+        admin
+            .execute(AssertSqlSafe(format!(
+                "ALTER DATABASE {DATABASE} RESET ALL"
+            )))
+            .await?;
         admin.execute(EMPTY).await?;
         admin.execute(insert_accounts()).await?;
         admin.execute("VACUUM ANALYZE accounts").await?;
         admin.execute("CHECKPOINT").await?;
+        Ok(admin.close().await?)
+    }
+
+    /// Delays the commits of new sessions, until the tables are [emptied](Self::empty).
+    pub(crate) async fn delay_commits(&self) -> Result<()> {
+        let (alter, delay) = (
+            format!("ALTER DATABASE {DATABASE} SET"),
+            COMMIT_DELAY.as_micros(),
+        );
+        let sql = format!("{alter} commit_siblings = 0; {alter} commit_delay = {delay}");
+        let mut admin = self.admin_options.connect().await?;
+        admin.execute(AssertSqlSafe(sql)).await?;
         Ok(admin.close().await?)
     }
 

@@ -23,7 +23,8 @@ const ABOUT: &str = "\
 Each figure is a ratio to a hand-written sqlx loop on the same database: messages per second (higher is better), and the
 server's CPU time per message (lower is better). Both sides have 4 workers, or one on SQLite. Unless a row says
 otherwise, each message has its own transaction. In the \"delayed\" columns, a proxy adds latency, as if the database
-were on another machine. [Method](#method) has the measured round trips.
+were on another machine. [Method](#method) has the measured round trips. In the last column, PostgreSQL is on loopback and
+takes 1.5 ms longer to commit, as with a cloud disk or a synchronous standby.
 
 The two sides take turns, and a round is one turn of each. A ratio is the median of its rounds. Parentheses after it
 give its spread, where it was recorded: the lowest and the highest ratio of a single round.
@@ -49,7 +50,7 @@ pub(crate) fn part<'a>(database: &'a Database, options: &'a Options) -> Part<'a>
         name: "handlers",
         title: "Ways to run a handler",
         about: ABOUT,
-        columns: format!("handler | database | {RATIOS}"),
+        columns: format!("handler | database | {RATIOS} | speed, slow commit"),
         rows,
     }
 }

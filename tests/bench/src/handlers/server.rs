@@ -55,6 +55,9 @@ impl<Db: Ledger> Server<Db> {
 impl Server<Postgres> {
     pub(crate) async fn postgres(database: &Database, path: Path) -> Result<Self> {
         database.empty().await?;
+        if path == Path::SlowCommit {
+            database.delay_commits().await?;
+        }
         Ok(Self {
             name: "PostgreSQL".to_owned(),
             options: database.place(path),
@@ -138,7 +141,7 @@ impl Server<Sqlite> {
 
 /// Returns the port that leads to a local server on this path, and the proxy that listens there.
 async fn port_on(path: Path, host: &str, port: u16) -> Result<(u16, Option<DelayProxy>)> {
-    if path == Path::Direct {
+    if path != Path::Delayed {
         return Ok((port, None));
     }
     let proxy = DelayProxy::to_database(host, port).await?;

@@ -22,7 +22,7 @@ use crate::framework::{self, POOL, SOURCE, until};
 use crate::ledger::{self, Checkout, LOOP_POOL, Ledger, connect};
 use crate::options::Options;
 use crate::preloaded::Preloaded;
-use crate::results::{Comparison, Side};
+use crate::results::{Comparison, Side, with_spread};
 use crate::stopwatch::{Pid, Stopwatch, Taken};
 use crate::workload::{ACCOUNTS, Headers, NOTE_BYTES, Work, is_failing, random_accounts, read};
 
@@ -125,7 +125,18 @@ impl<Db: Ledger> Variant<Db> {
         server: impl AsyncFn(Path) -> Result<Option<Server<Db>>>,
     ) -> Result<String> {
         let compare = async |server: &Server<Db>| Box::pin(self.compare(options, server)).await;
-        Server::compare(options, server, compare).await
+        let cells = Server::compare(options, &server, compare).await?;
+        // Only PostgreSQL has a setting that delays every commit.
+        let mut slow = None;
+        if Db::NAME == "PostgreSQL"
+            && options.paths == Path::ALL
+            && let Some(server) = server(Path::SlowCommit).await?
+        {
+            let comparison = compare(&server).await?;
+            comparison.print_details(Path::SlowCommit.name());
+            slow = comparison.speed();
+        }
+        Ok(format!("{cells} | {}", with_spread(slow)))
     }
 
     pub(crate) async fn compare(
