@@ -35,14 +35,8 @@ FROM (SELECT (extract(epoch FROM now()) * 1000000)::bigint) AS transaction (star
 -- A transaction id means that the handler has written to a table on the coordinator, which needs two-phase commit.
 PREPARE {name} (bigint) AS
 SELECT $1, num_nulls(
-    1 / (extract(epoch FROM now()) * 1000000 = $1)::int,
-    set_config('role', current_setting('role'), set_config('role', {role}, {is_local}) IS NOT NULL),
-    set_config('synchronous_commit', {stronger_level}
-        -> current_setting('synchronous_commit')
-        ->> set_config('synchronous_commit', {synchronous_commit}, {is_local}), true),
-    set_config('client_encoding', 'UTF8', {is_local}),
-    set_config('default_transaction_read_only', 'on', {is_local}){citus_guard},
-    CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL THEN {two_phase}() END);
+    1 / (extract(epoch FROM now()) * 1000000 = $1)::int, @guard_commit,
+    CASE WHEN pg_current_xact_id_if_assigned() IS NOT NULL THEN {two_phase}() END{then});
 
 -- name: find_copies
 -- Leaves the claims to `find_claims`. The statement that it replaces explains the subqueries.

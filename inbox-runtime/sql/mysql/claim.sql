@@ -2,9 +2,9 @@
 -- See ../README.md for the format.
 
 -- name: any_dead_letter
--- Returns a row if any of these messages has a dead letter. It runs just before the transaction. Inside a serializable
--- one, it would lock a gap and block new dead letters until the handler ends.
-SELECT NULL FROM {dead_letters} WHERE message_id IN ({ids}) AND consumer_name = {consumer} LIMIT 1;
+-- Tells whether any of these messages has a dead letter. It runs just before the transaction. Inside a serializable
+-- one, it would lock a gap and block new dead letters until the handler ends. The {echo} identifies its response.
+SELECT {echo}, EXISTS (SELECT 1 FROM {dead_letters} WHERE message_id IN ({ids}) AND consumer_name = {consumer});
 
 -- name: head
 -- Returns the first unfinished row of an inline message's ordering key. It also runs before the transaction, for the

@@ -111,40 +111,48 @@ SELECT pg_current_xact_id_if_assigned(),
 -- COMMIT that follows. No argument of `num_nulls` is ever NULL. The condition only evaluates them, which saves up to 1%
 -- of a small message's server time compared with returning them.
 --
--- It also does the work of `guard`, but COMMIT and its deferred triggers still belong to the handler. A local value hides
--- the session's until the transaction ends, and the server evaluates arguments from left to right. So each nested call
--- reads the handler's value, gives the session the pool's, and then sets the handler's again as a local value.
--- {stronger_level} maps two levels of `synchronous_commit` to the stronger one, so a handler can only raise it.
--- {is_local} is true behind a pooler, where the session is not ours to change.
+-- Behind a pooler, it is planned for each message. As a procedure it would take a third of the time, but the handler may
+-- have switched to a role that cannot call one.
 PREPARE {name} (xid8) AS
 SELECT $1 WHERE 0 = num_nulls(
-    1 / CASE WHEN pg_current_xact_id_if_assigned() = $1 THEN 1 ELSE 0 END,
-    set_config('role', current_setting('role'), set_config('role', {role}, {is_local}) IS NOT NULL),
-    set_config('synchronous_commit', {stronger_level}
-        -> current_setting('synchronous_commit')
-        ->> set_config('synchronous_commit', {synchronous_commit}, {is_local}), true),
-    set_config('client_encoding', 'UTF8', {is_local}),
-    set_config('default_transaction_read_only', 'on', {is_local}){citus_guard});
+    1 / CASE WHEN pg_current_xact_id_if_assigned() = $1 THEN 1 ELSE 0 END, @guard_commit{then});
+
+-- name: guard_commit
+-- Does the work of `guard`, but COMMIT and its deferred triggers still belong to the handler. A local value hides the
+-- session's until the transaction ends, and the server evaluates arguments from left to right. So each nested call reads
+-- the handler's value, gives the session the pool's, and then sets the handler's again as a local value.
+-- {stronger_level} maps two levels of `synchronous_commit` to the stronger one, so a handler can only raise it.
+-- Behind a pooler, the session is not ours to change. {is_local} is then true, and {guard_session} is empty.
+set_config('synchronous_commit', {stronger_level}
+    -> current_setting('synchronous_commit')
+    ->> set_config('synchronous_commit', {synchronous_commit}, {is_local}), true){guard_session}{citus_guard}
+
+-- name: guard_session
+, set_config('role', current_setting('role'), set_config('role', {role}, false) IS NOT NULL),
+set_config('client_encoding', 'UTF8', false),
+set_config('default_transaction_read_only', 'on', false)
+
+-- name: as_inbox
+-- Precedes any statements between the fence and COMMIT. Saves the handler's role and planner settings, and replaces them
+-- with the pool's role and index scans. `fence_for_leases` is the fence with this in {then}, which saves a statement.
+set_config('inbox.role', current_setting('role'), true),
+set_config('inbox.enable_seqscan', current_setting('enable_seqscan'), true),
+set_config('inbox.plan_cache_mode', current_setting('plan_cache_mode'), true),
+set_config('role', {role}, true),
+set_config('enable_seqscan', 'off', true),
+set_config('plan_cache_mode', 'force_generic_plan', true)
+
+-- name: as_handler
+-- Restores the handler's settings for its deferred triggers.
+set_config('role', current_setting('inbox.role'), true),
+set_config('enable_seqscan', current_setting('inbox.enable_seqscan'), true),
+set_config('plan_cache_mode', current_setting('inbox.plan_cache_mode'), true)
 
 -- name: begin_bookkeeping
--- Precedes any statements between the fence and COMMIT. Saves the handler's role and planner settings, and replaces them
--- with the pool's role and index scans. Returns no row.
-PREPARE {name} AS
-SELECT WHERE 0 < num_nulls(
-    set_config('inbox.role', current_setting('role'), true),
-    set_config('inbox.enable_seqscan', current_setting('enable_seqscan'), true),
-    set_config('inbox.plan_cache_mode', current_setting('plan_cache_mode'), true),
-    set_config('role', {role}, true),
-    set_config('enable_seqscan', 'off', true),
-    set_config('plan_cache_mode', 'force_generic_plan', true));
+PREPARE {name} AS SELECT WHERE 0 < num_nulls(@as_inbox);
 
 -- name: end_bookkeeping
--- Restores the handler's settings for its deferred triggers.
-PREPARE {name} AS
-SELECT WHERE 0 < num_nulls(
-    set_config('role', current_setting('inbox.role'), true),
-    set_config('enable_seqscan', current_setting('inbox.enable_seqscan'), true),
-    set_config('plan_cache_mode', current_setting('inbox.plan_cache_mode'), true));
+PREPARE {name} AS SELECT WHERE 0 < num_nulls(@as_handler);
 
 -- name: guard
 -- Sets the only session settings that the guarantee depends on, in case a handler or the application has changed them.

@@ -12,15 +12,17 @@ FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
 WHERE nspname = $1 AND relname = $2;
 
 -- name: create_procedure
--- Has the parameters of `claim`, then the pool's lock timeout, and then the results of `claim`.
-CREATE OR REPLACE PROCEDURE {procedure} (text, text, text, text, bytea, bigint, text,
+-- Has the parameters of `claim`, then the pool's lock timeout and `synchronous_commit`, the role, and the transaction's
+-- two timeouts. The rest are the results of `claim`.
+CREATE OR REPLACE PROCEDURE {procedure} (text, text, text, text, bytea, bigint, text, text, text, text, text,
     INOUT claimed_in xid8 = NULL, INOUT has_letter boolean = NULL, INOUT timeout text = NULL, INOUT checks text = NULL)
 LANGUAGE plpgsql AS {body};
 
 -- name: procedure_body
--- {claim} is the INSERT of that name. For a duplicate, all results are NULL.
-BEGIN {claim} INTO claimed_in, has_letter, timeout, checks; END;
-
--- name: call_procedure
-PREPARE {name} (text, text, text, text, bytea, bigint) AS
-CALL {procedure} ($1, $2, $3, $4, $5, $6, {lock_timeout}::text);
+-- Makes the settings that otherwise follow BEGIN, and then runs the INSERT {claim}. For a duplicate, all results are NULL.
+BEGIN
+    checks := concat(set_config('role', $9, true), set_config('client_encoding', 'UTF8', true),
+        set_config('lock_timeout', $10, true), set_config('idle_in_transaction_session_timeout', $11, true),
+        set_config({check_connection}, true), set_config('synchronous_commit', $8, true));
+    {claim} INTO claimed_in, has_letter, timeout, checks;
+END;

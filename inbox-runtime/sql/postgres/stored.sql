@@ -125,6 +125,7 @@ RETURNING id, convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'), payload,
     CASE WHEN id = (SELECT id FROM due OFFSET $2 - 1)
         THEN (SELECT (extract(epoch FROM GREATEST(at, 'epoch')) * 1000000)::bigint FROM due OFFSET $2 - 1) END,
     (extract(epoch FROM statement_timestamp() - GREATEST(stored_at, not_before, requested_until)) * 1000000)::bigint,
+    @has_attempts,
     -- The columns that tell the kind of row, which are read by name.
     convert_to(message_id, 'UTF8') AS message_id, convert_to(ordering_key, 'UTF8') AS ordering_key,
     convert_to(rerun, 'UTF8') AS rerun, convert_to(origin, 'UTF8') AS origin, origin_id,
@@ -134,7 +135,7 @@ RETURNING id, convert_to(source, 'UTF8'), convert_to(headers, 'UTF8'), payload,
 
 -- name: done
 -- Marks the rows $1 as done in the handler's transaction, and returns no row. If a row's token is no longer in $2, it
--- fails by dividing by zero, like the fence.
+-- fails by dividing by zero, like the fence. It follows `fence_for_leases`, and restores the handler's settings.
 PREPARE {name} (bigint[], text[]) AS
 WITH ended AS (
     UPDATE {messages}
@@ -144,4 +145,4 @@ WITH ended AS (
     WHERE id = ANY ($1) AND claim_token = ANY ($2)
     RETURNING 1
 )
-SELECT FROM ended HAVING 1 / (count(*) = cardinality($1))::int = 0;
+SELECT FROM ended HAVING CASE WHEN 1 / (count(*) = cardinality($1))::int = 1 THEN num_nulls(@as_handler) END > 0;

@@ -49,15 +49,14 @@ ON CONFLICT (message_id, consumer_name) DO UPDATE SET
 WHERE {messages}.status IN ('done', 'dead', 'stopped');
 
 -- name: dead_letter
--- Stores a dead letter, or reopens the one with the same entry key if {reopens}. After a new failure, that is the case
+-- Stores each `letter_row`, or reopens the entry with the same key if {reopens}. After a new failure, that is the case
 -- unless the entry has a later version's status or reason.
 -- For a copy that was not tried, it is that the entry was replayed or discarded.
 -- An erased or discarded entry gets its message back, because it is now the only copy.
 -- Another copy of a collision keeps the name of its rerun, so that forcing the entry again does not start a second one.
 INSERT INTO {dead_letters} (message_id, consumer_name, source, message_type, headers, payload, caused_by, entry_key,
     handler, reason, failure, attempts, recipients, tenant, cause, rerun, created_at, first_failed_at)
-VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, @from_epoch($17),
-    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = $1 AND consumer_name = $2), @now))
+VALUES {rows}
 ON CONFLICT (entry_key) DO UPDATE SET
     payload = CASE WHEN COALESCE({dead_letters}.erased_at, {dead_letters}.discarded_at) IS NOT NULL
         THEN excluded.payload ELSE {dead_letters}.payload END,
@@ -68,7 +67,7 @@ ON CONFLICT (entry_key) DO UPDATE SET
     cause = excluded.cause,
     rerun = CASE WHEN excluded.reason = 'collision' THEN {dead_letters}.rerun ELSE excluded.rerun END,
     handler = excluded.handler,
-    attempts = @greatest({dead_letters}.attempts, $12),
+    attempts = @greatest({dead_letters}.attempts, excluded.attempts),
     last_failed_at = @now,
     erased_at = NULL,
     discarded_at = NULL,
@@ -76,3 +75,7 @@ ON CONFLICT (entry_key) DO UPDATE SET
     -- On MySQL, this must come last too, and the changes that read `erased_at` must precede its own.
     status = 'open'
 WHERE {reopens};
+
+-- name: letter_row
+({parameters}, @from_epoch({created_at}),
+    COALESCE((SELECT first_failed_at FROM {attempts} WHERE message_id = {id} AND consumer_name = {consumer}), @now))

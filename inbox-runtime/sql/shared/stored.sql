@@ -71,10 +71,16 @@ ORDER BY next_attempt_at, id LIMIT $2;
 -- name: scan_position
 @to_epoch(next_attempt_at)
 
+-- name: has_attempts
+-- Reading this with the lease saves the claim of each new message its lookup of the history.
+(SELECT 1 FROM {attempts} AS counted
+    WHERE counted.message_id = {messages}.message_id AND counted.consumer_name = {messages}.consumer_name) AS has_attempts
+
 -- name: leased_columns
 id, source, headers, payload, message_type, caused_by, lost_leases,
     @age(NULLIF(stored_at, received_at)) AS waited, @scan_position AS due_at,
     @age(@greatest(stored_at, COALESCE(not_before, stored_at), COALESCE(requested_until, stored_at))) AS age,
+    @has_attempts,
     -- The columns that tell the kind of row, which are read by name.
     message_id, ordering_key, rerun, origin, origin_id, recipients, declined_by,
     @to_epoch(created_at) AS created_at_micros, is_stored

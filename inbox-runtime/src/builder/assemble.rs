@@ -14,7 +14,7 @@ use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
 #[cfg(feature = "webhooks")]
 use crate::brokers::webhooks::Webhook;
-use crate::context::{Context, Exclusive, RateLimits, Sessions};
+use crate::context::{Context, Exclusive, RateLimits, Sessions, StepWriters};
 use crate::db::{Begin, IDLE_MARGIN, InboxDatabase, MAX_LOCK_WAIT, SessionConfig, Subscriptions};
 use crate::direct::Processor;
 use crate::dispatch::{Breakers, Dispatcher, DueLane, DueRows, DueWork, Job, Queue};
@@ -162,6 +162,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         classifiers: config.classifiers,
         propagated_headers: config.propagated_headers,
         rate_limits: RateLimits::new(config.rate_limits),
+        steps: StepWriters::default(),
         sessions: Sessions::new(
             config.pool.clone(),
             Arc::clone(&session_config),

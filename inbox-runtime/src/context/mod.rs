@@ -4,8 +4,10 @@ mod classifiers;
 mod exclusive;
 mod rate_limits;
 mod sessions;
+mod steps;
 mod tasks;
 mod write_pause;
+mod writer;
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Once};
@@ -19,10 +21,12 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
-pub(crate) use self::rate_limits::{LimitReply, LimitRequest, Queued, RateLimit, RateLimits};
+pub(crate) use self::rate_limits::{LimitReply, LimitRequest, RateLimit, RateLimits};
 pub(crate) use self::sessions::{SessionLimits, SessionPurpose, SessionSlot, Sessions};
+pub(crate) use self::steps::{StepWriters, WriteFailed, Written};
 pub(crate) use self::tasks::{is_busy, is_outage};
 use self::write_pause::WriteTurn;
+pub(crate) use self::writer::{Next, Queued, Turn};
 use crate::barrier::{Barrier, try_commit};
 use crate::connection::{STATEMENT_LIMIT, read, read_consumers, timed_out, with_timeout};
 use crate::db::{
@@ -46,6 +50,7 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) classifiers: Classifiers,
     pub(crate) propagated_headers: Vec<String>,
     pub(crate) rate_limits: RateLimits,
+    pub(crate) steps: StepWriters,
 
     pub(crate) pool: Pool<Db>,
     pub(crate) sessions: Sessions<Db>,

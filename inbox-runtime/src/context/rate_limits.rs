@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use indexmap::IndexMap;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::oneshot;
 
+use super::writer::Writer;
 use crate::db::{Grant, PermitRequest, StepKey};
 use crate::settings::Rate;
 use crate::wording::list;
@@ -16,9 +15,7 @@ pub(crate) struct RateLimit {
     pub(crate) name: String,
     /// The time between two permits.
     pub(crate) interval: Duration,
-    queued: Mutex<Vec<Queued>>,
-    /// Held by the one task that writes the queued requests.
-    pub(crate) writer: tokio::sync::Mutex<()>,
+    pub(crate) writer: Writer<LimitRequest, LimitReply>,
 }
 
 pub(crate) enum LimitRequest {
@@ -31,17 +28,13 @@ pub(crate) enum LimitRequest {
 /// The turn that a request got, if any, and the moment from which its time counts.
 pub(crate) type LimitReply = Option<(Grant, Instant)>;
 
-/// A request whose sender is dropped has failed.
-pub(crate) type Queued = (LimitRequest, oneshot::Sender<LimitReply>);
-
 impl RateLimits {
     pub(crate) fn new(rates: IndexMap<String, Rate>) -> Self {
         let limits = rates.into_iter().map(|(name, rate)| {
             let limit = RateLimit {
                 name: name.clone(),
                 interval: rate.interval(),
-                queued: Mutex::default(),
-                writer: tokio::sync::Mutex::default(),
+                writer: Writer::new(1),
             };
             (name, limit)
         });
@@ -57,11 +50,5 @@ impl RateLimits {
                 list(self.0.keys().map(String::as_str))
             )
         })
-    }
-}
-
-impl RateLimit {
-    pub(crate) fn queued(&self) -> MutexGuard<'_, Vec<Queued>> {
-        self.queued.lock()
     }
 }

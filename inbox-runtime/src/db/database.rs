@@ -27,7 +27,8 @@ use super::tables::claim::{
     AttemptCounts, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, NextClaimed,
 };
 use super::tables::partitions::{Coverage, Partition};
-use super::tables::steps::{StepState, StepWrite};
+use super::tables::probe::{Probe, probe_rowwise};
+use super::tables::steps::{StepGroup, StepState, write_rowwise};
 use super::tables::stored::rowwise::{insert_rowwise, lease_rowwise};
 use super::tables::stored::{
     FirstRow, Inserted, LeaseTerms, LeasedMessage, NewMessage, Notification, StoredRows,
@@ -207,14 +208,21 @@ pub(crate) trait Storage:
         None
     }
 
-    /// Begins a transaction, writes a step and commits, if the database has a faster way than the shared statements.
-    /// Otherwise it changes nothing and returns `None`.
-    fn commit_step(
-        _backend: &mut Backend<Self>,
+    /// Returns for each probe whether it has found nothing. No transaction stays open.
+    fn find_new(
+        backend: &mut Backend<Self>,
         _begin: &Begin,
-        _write: &StepWrite<'_>,
-    ) -> impl Future<Output = sqlx::Result<Option<StepState>>> + Send {
-        ready(Ok(None))
+        probes: &[Probe],
+    ) -> impl Future<Output = sqlx::Result<Vec<bool>>> + Send {
+        probe_rowwise(backend, probes)
+    }
+
+    /// Leases steps and stores results in one transaction, and returns their states in order.
+    fn write_steps(
+        backend: &mut Backend<Self>,
+        group: &StepGroup<'_>,
+    ) -> impl Future<Output = sqlx::Result<Vec<StepState>>> + Send {
+        write_rowwise(backend, group)
     }
 
     /// Returns `true` if this error from COMMIT proves a rollback. Otherwise the commit is in doubt.

@@ -103,11 +103,12 @@ pub use tables::outbox::{OutboxSize, OutboxState, ResendReport};
 pub use tables::partitions::Partition;
 pub(crate) use tables::partitions::{Coverage, period_start};
 pub(crate) use tables::position::{FullPolls, Position};
+pub(crate) use tables::probe::Probe;
 pub use tables::rate_limits::RateLimitWait;
 pub(crate) use tables::relay::{RelayRow, RelayRows};
 pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
-pub(crate) use tables::steps::{StepKey, StepLease, StepState, StepWrite};
+pub(crate) use tables::steps::{StepGroup, StepKey, StepLease, StepState, StepWrite};
 pub(crate) use tables::stored::{
     Delay, FinishedHead, Lease, LeaseTerms, LeasedMessage, LeasedRow, NewMessage, Nonce,
     Notification, ParkedRetry, REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredKey, StoredRows,
@@ -139,3 +140,4 @@ pub use worker::commit::{CommitOutcome, CommitRequest};
 pub use worker::config::SessionConfig;
 pub(crate) use worker::durability::{Replication, Server};
 pub use worker::session::Session;
+pub(crate) use worker::session::is_rejected;

@@ -163,7 +163,8 @@ impl<Db: InboxDatabase> Lookahead for NextGroup<'_, Db> {
             }
         };
         let spec = &next.subscriber.handler.spec;
-        if next.is_fresh && next.lingers_until().is_none() && next.room_for_followers() == 0 {
+        let is_complete = next.lingers_until().is_none() && next.room_for_followers() == 0;
+        if next.is_fresh && is_complete && !spec.has_steps {
             next.permit = cx.exclusive_among(spec.mode).try_shared();
         }
         if next.permit.is_none() {

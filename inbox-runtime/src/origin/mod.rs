@@ -90,6 +90,15 @@ impl Origin {
         matches!(self, Self::Broker(_) | Self::Row(_))
     }
 
+    /// Returns `true` if a message that is not [redelivered](Self::is_redelivered) has no attempts that its claim must read.
+    pub(crate) fn is_untried(&self) -> bool {
+        match self {
+            Self::Broker(_) => true,
+            Self::Row(lease) => lease.row().is_untried(),
+            Self::Sender(_) | Self::Call { .. } => false,
+        }
+    }
+
     /// Returns `true` if an earlier attempt may have started, and may have killed its process.
     pub(crate) fn is_redelivered(&self) -> bool {
         match self {

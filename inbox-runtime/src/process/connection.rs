@@ -4,7 +4,7 @@
 //! it. That closes the connection, and the server rolls back.
 
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use inbox_core::__internal::ErrorClass;
@@ -25,6 +25,10 @@ use crate::observe::{AlertDetail, AlertKind};
 /// How long a task still waits for a slot after the shutdown timeout, to record that its attempt has ended.
 const WAIT_AFTER_ABORT: Duration = Duration::from_secs(5);
 
+/// A pooler gets its session back only from a round trip that leaves no transaction open, so none is chained after this
+/// time. If the transactions take about equally long, that frees it at least every 50 ms.
+const POOLER_CHAIN: Duration = Duration::from_millis(25);
+
 /// Lets only one new message of a handler wait for a slot, and one more from a direct call. Work that has begun passes
 /// the others, and so do other handlers.
 #[derive(Default)]
@@ -44,6 +48,8 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
     slot: Option<SessionSlot<'cx>>,
     /// The open transaction of the next group, if it began in the round trip that ended the previous one.
     pub(super) claimed_ahead: Option<(Session<Db>, ClaimResults)>,
+    /// When the last transaction began that had a round trip of its own for that.
+    chained_since: Instant,
     /// The server of the commits since the last [`take_server`](Self::take_server), if they must wait for standbys.
     server: Option<Server>,
     /// The number of handlers that the shutdown has dropped.
@@ -51,13 +57,14 @@ pub(crate) struct Connection<'cx, Db: InboxDatabase> {
 }
 
 impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
-    pub(crate) const fn new(cx: &'cx Context<Db>, purpose: SessionPurpose) -> Self {
+    pub(crate) fn new(cx: &'cx Context<Db>, purpose: SessionPurpose) -> Self {
         Self {
             cx,
             session: None,
             purpose,
             slot: None,
             claimed_ahead: None,
+            chained_since: Instant::now(),
             server: None,
             aborted: 0,
         }
@@ -179,21 +186,27 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
 
     /// Takes back a session that has committed, and which may already hold the claims of the next group.
     pub(super) fn keep_committed(&mut self, session: Session<Db>, next: Option<ClaimResults>) {
-        if let Some(server) = session.server() {
-            // No standby can vouch for commits on two servers.
-            let is_same = self.server.is_none_or(|earlier| earlier == server);
-            self.server = Some(if is_same { server } else { Server::NONE });
-        }
+        self.record_server(session.server());
         match next {
             Some(results) => self.claimed_ahead = Some((session, results)),
             None => self.keep(session),
         }
     }
 
+    /// Notes the server of a commit that was made for this task, if the inbox waits for standbys.
+    pub(super) fn record_server(&mut self, server: Option<Server>) {
+        if let Some(server) = server {
+            // No standby can vouch for commits on two servers.
+            let is_same = self.server.is_none_or(|earlier| earlier == server);
+            self.server = Some(if is_same { server } else { Server::NONE });
+        }
+    }
+
     /// Returns `true` if the next transaction may begin as soon as the current one ends.
     pub(super) fn may_claim_ahead(&self) -> bool {
-        // Others are waiting for a pooler's session, and for the lock of a database with one writer.
-        let is_shared = self.cx.is_behind_pooler() || Db::MAX_CONCURRENCY == Some(1);
+        // Others are waiting for the lock of a database with one writer, and perhaps for a pooler's session.
+        let is_shared = Db::MAX_CONCURRENCY == Some(1)
+            || (self.cx.is_behind_pooler() && self.chained_since.elapsed() >= POOLER_CHAIN);
         let may_keep = |slot| self.cx.sessions.may_keep(slot);
         !is_shared && self.slot.as_ref().is_some_and(may_keep) && !self.cx.stop.is_cancelled()
     }
@@ -218,6 +231,7 @@ impl<'cx, Db: InboxDatabase> Connection<'cx, Db> {
         let mut session = self.session().await?;
         let limit = self.cx.settings.claim_timeout + STATEMENT_LIMIT;
         let results = with_timeout_unboxed(limit, "the claim", session.claim(claims)).await;
+        self.chained_since = Instant::now();
         self.check_claims(session, results).await
     }
 

@@ -115,17 +115,18 @@ pub(crate) fn claims<'a, Db: InboxDatabase>(
 ) -> GroupClaims<'a> {
     let mut messages: SmallVec<_, 4> = messages.collect();
     messages.sort_unstable_by_key(|it| it.key.message_id);
-    let is_first_delivery = is_fresh && messages.iter().all(|it| it.origin.is_durable());
+    let is_first_delivery = is_fresh
+        && !handler.always_reads_history
+        && messages.iter().all(|it| it.origin.is_untried());
     let claim = |message: ToClaim<'a>| {
         let (key, content, row) = (message.key, message.content, message.origin.row());
         cx.hook.reach(FailPoint::BeforeClaim, key.message_id.id());
         let mut claim = Claim::new(key, content).for_rerun(message.origin.rerun());
         claim.ordering_key = row.and_then(|row| Some(row.kind.ordering_key()?.as_str()));
+        claim.is_leased = row.is_some_and(|row| handler.marks_done(row));
         claim.kept_key = message.order.kept_key().map(StoredKey::as_str);
         claim.looking_up(match row {
-            None if is_first_delivery && !handler.always_reads_history => {
-                HistoryLookup::AnyDeadLetter
-            }
+            _ if is_first_delivery => HistoryLookup::AnyDeadLetter,
             Some(row) if row.kind.identified().is_some() => HistoryLookup::Failures,
             _ => HistoryLookup::All,
         })
@@ -388,7 +389,8 @@ impl<'a, Db: InboxDatabase> Group<'a, Db> {
     ) -> Option<GroupClaims<'l>> {
         let has_left = |member: &Member<'_>| matches!(member.state, State::Left(_));
         let ends_here = self.is_fresh && !self.members.iter().any(has_left);
-        if ends_here && conn.may_claim_ahead() {
+        // Steps precede their claim, and the next message most likely has some too.
+        if ends_here && !self.handler.spec.has_steps && conn.may_claim_ahead() {
             lookahead.reserve()
         } else {
             None

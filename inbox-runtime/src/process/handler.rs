@@ -20,12 +20,12 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     pub(crate) function: Box<dyn HandlerOn<Db>>,
     /// Includes the builder's middleware.
     pub(crate) hooks: Hooks<Db>,
-    /// Whether even a first delivery must see a parked copy, and a dead letter that commits during its claim. Steps make
-    /// external calls before the real claim, and a dead-letter hook has committed the failure.
+    /// Whether even a first delivery must see a parked copy, and a dead letter that commits during its claim. Steps leave
+    /// other copies much time for that, and a dead-letter hook has committed the failure.
     pub(crate) always_reads_history: bool,
     /// The options of its transactions.
     pub(crate) begin: Begin,
-    /// The options of a pass's first claim. Before steps, that only reads the history, and so has the inbox's own level.
+    /// The options of a pass's first claim. That of a handler with steps is a trial, and so has the inbox's own level.
     pub(crate) begin_first: Begin,
     /// The same with a short claim timeout, for when a caller or all other workers are waiting.
     pub(crate) begin_short_timeout: Begin,

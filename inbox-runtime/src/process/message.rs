@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::__internal::{HandlerSpec, PayloadHash};
+use inbox_core::__internal::HandlerSpec;
 use inbox_core::MessageId;
 
 use super::outcome::{Cause, Fault, Finished, Outcome};
@@ -29,11 +29,6 @@ pub(crate) struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// Returns the hash that tells a copy from another message with the same id.
-    pub(super) fn payload_hash(&self) -> PayloadHash {
-        PayloadHash::of(&self.content.original.payload)
-    }
-
     /// Returns the `difference` from the first message with this id, if that makes this one a dead letter.
     ///
     /// If retries vary, another payload is a copy all the same. It is counted here, because it gets no dead letter.

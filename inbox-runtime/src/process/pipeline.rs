@@ -16,7 +16,7 @@ use super::group::{Group, Lookahead, Outcomes};
 use super::outcome::{Cause, Finished, Retry};
 use super::recover::{Excuse, recover, resume};
 use super::report::statement;
-use super::stages::{after_steps, claim, commit, fence, handle, skip, starts};
+use super::stages::{after_steps, claim, commit, fence, handle, probe, skip, starts};
 use super::steps::run_steps;
 use super::{blocking, error_type};
 use crate::backoff;
@@ -30,14 +30,12 @@ async fn transact<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
     lookahead: &mut dyn Lookahead,
 ) -> Result<Finished, Abort<Db>> {
+    if group.handler.spec.has_steps {
+        return transact_with_steps(conn, group, lookahead).boxed().await;
+    }
     let mut session = claim(conn, group).await?;
     if group.has_no_claim() {
         return skip(conn, group, session, lookahead).await;
-    }
-    if group.handler.spec.has_steps {
-        return continue_with_steps(conn, group, session, lookahead)
-            .boxed()
-            .await;
     }
     refresh_if_needed(group, &mut session).await?;
     let session = handle(conn, group, session).await?;
@@ -45,14 +43,23 @@ async fn transact<Db: InboxDatabase>(
     commit(conn, group, session, fence, lookahead).await
 }
 
-/// Rolls back the claim and makes it again after the handler's steps, because they must not hold a transaction.
-async fn continue_with_steps<Db: InboxDatabase>(
+/// Claims after the handler's steps, because they must not hold a transaction.
+///
+/// No handler code may run for a message that its claim would stop. Unless the message is new to every table, a trial
+/// claim therefore comes first, and is rolled back.
+async fn transact_with_steps<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
-    session: Session<Db>,
     lookahead: &mut dyn Lookahead,
 ) -> Result<Finished, Abort<Db>> {
-    let suspended = run_steps(conn, group, session).boxed().await?;
+    if !probe(conn, group).await? {
+        let session = claim(conn, group).boxed().await?;
+        if group.has_no_claim() {
+            return skip(conn, group, session, lookahead).boxed().await;
+        }
+        conn.roll_back(session).await;
+    }
+    let suspended = run_steps(conn, group).boxed().await?;
     let _share = conn
         .wait_for_share(group.handler.session_share.as_deref())
         .await;

@@ -1,45 +1,46 @@
-//! Runs a handler's external calls between a trial claim and the real one. No session is held during a call.
+//! Runs a handler's external calls before its claim. No session is held during a call.
 //!
 //! Each step is leased, then called, and then its result is committed. After a crash before that commit, the lease
 //! expires and the call is repeated with the same idempotency key. The handler's return value is evaluated after the
-//! real claim, as for any other handler.
+//! claim, as for any other handler.
 
 mod limited;
+mod requests;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use inbox_core::__internal::{PayloadHash, StepResult, StepStart};
+use inbox_core::__internal::{StepResult, StepStart};
 
+pub(super) use self::requests::is_new;
 use super::connection::Connection;
 use super::failure::Abort;
 use super::group::Group;
 use super::message::Message;
 use super::outcome::{Cause, Fault, Retry};
 use super::rate_limit::{self, Waits};
-use super::report::{commit_failed, infrastructure, statement};
+use super::report::{infrastructure, statement};
 use super::suspended::{Request, Suspended};
 use super::taken_id::TakenBy;
 use crate::backoff;
-use crate::connection::with_timeout;
+use crate::context::WriteFailed;
 use crate::db::{
-    ClaimKey, Difference, FailureText, InboxDatabase, Session, StepLease, StepState, StepWrite,
-    is_locked_out,
+    ClaimKey, Difference, FailureText, InboxDatabase, Session, StepKey, StepLease, StepState,
+    StepWrite,
 };
 use crate::observe::FailPoint;
 
 /// How many times storing a result may fail while the database accepts connections and writes.
 const MAX_STORE_FAILURES: u32 = 3;
 
-/// Rolls back the trial claim, and runs the handler until it asks for its transaction or returns.
+/// Runs the handler until it asks for its transaction or returns.
 pub(super) async fn run_steps<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
-    session: Session<Db>,
 ) -> Result<Box<Suspended<Db>>, Abort<Db>> {
     let cx = conn.cx;
-    conn.roll_back(session).await;
     conn.release();
     let (handler, member) = group.first();
     let mut suspended = Suspended::new(cx, handler, member.incoming(cx, handler)).await;
@@ -54,7 +55,6 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         leased: BTreeSet::new(),
         stopped: BTreeSet::new(),
         waits: Waits::new(consumer, workers, has_waited),
-        is_locked_out: false,
     };
     let served = calls.serve(&mut suspended).await;
     // A handler that goes on to its transaction has dealt with a step's error, which does not explain a later one.
@@ -96,8 +96,6 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
     /// Those of them that are not running: their call has failed or was dropped, or they wait for another permit.
     stopped: BTreeSet<String>,
     waits: Waits<'cx>,
-    /// Whether the last write has met a lock or a read-only server.
-    is_locked_out: bool,
 }
 
 impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
@@ -135,7 +133,7 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
                     result.json.len()
                 )),
                 Request::Store(step, result, reply) => {
-                    _ = reply.send(self.store(&step, &result).await?)
+                    _ = reply.send(self.store(&step, result).await?)
                 }
                 // The call continues even if the renewal fails, because its result is still useful.
                 Request::Time => {
@@ -159,7 +157,10 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
     /// Returns the step's stored result, or leases the step and allows its call.
     async fn start(&mut self, step: String) -> Result<StepStart, Abort<Db>> {
         self.stopped.remove(&step);
-        let state = self.write("leasing a step", &step, None).await;
+        let write = self.request(&step, None);
+        let state = requests::write(self.conn, &write)
+            .await
+            .map_err(retry_after);
         // A lease whose commit is in doubt must be released too.
         if matches!(state, Ok(StepState::Leased) | Err(Retry::UNKNOWN_COMMIT)) {
             self.leased.insert(step);
@@ -169,7 +170,7 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
                 result,
                 payload_hash,
             } => {
-                let hash = self.message.payload_hash();
+                let hash = self.message.content.payload_hash();
                 let differs = hash.differs_from(payload_hash.as_deref());
                 let difference = differs.then_some(Difference::Payload);
                 if self.message.collides(difference).is_some() {
@@ -191,22 +192,27 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
     }
 
     /// Waits out an outage, because only this process has the result.
-    async fn store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
+    async fn store(&mut self, step: &str, result: StepResult) -> Result<StepResult, Retry> {
         self.conn
             .cx
             .hook
             .reach(FailPoint::AfterCall, self.key.message_id.id());
+        let write = self.request(step, Some(result));
         let (mut failures, mut waits) = (0, 0_u32);
         loop {
-            let retry = match self.try_store(step, result).await {
-                Ok(stored) => {
+            let failed = match requests::write(self.conn, &write).await {
+                Ok(StepState::Completed { result, .. }) => {
                     self.leased.remove(step);
-                    return Ok(stored);
+                    return Ok(result);
                 }
-                Err(retry) => retry,
+                Ok(_) => {
+                    let what = "storing the result of a step";
+                    return Err(infrastructure(what, &sqlx::Error::RowNotFound));
+                }
+                Err(failed) => failed,
             };
             // A locked server still opens sessions.
-            if std::mem::take(&mut self.is_locked_out) && self.conn.waits_out_outages() {
+            if failed.is_locked_out && self.conn.waits_out_outages() {
                 self.conn.release();
                 waits = waits.saturating_add(1);
                 self.conn.cx.sleep(backoff::conflict(waits)).await;
@@ -214,43 +220,20 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
                 failures += 1;
             }
             if failures == MAX_STORE_FAILURES {
-                return Err(retry);
+                return Err(retry_after(failed));
             }
             let session = self.conn.session_despite_shutdown().await?;
             self.conn.keep(session);
         }
     }
 
-    async fn try_store(&mut self, step: &str, result: &StepResult) -> Result<StepResult, Retry> {
-        let (what, hash) = ("storing the result of a step", self.message.payload_hash());
-        match self.write(what, step, Some((result, &hash))).await? {
-            StepState::Completed { result, .. } => Ok(result),
-            _ => Err(infrastructure(what, &sqlx::Error::RowNotFound)),
-        }
-    }
-
-    /// Commits the lease of a step, or its result.
-    async fn write(
-        &mut self,
-        what: &'static str,
-        step: &str,
-        result: Option<(&StepResult, &PayloadHash)>,
-    ) -> Result<StepState, Retry> {
-        let (cx, key, lease) = (self.conn.cx, self.key, self.lease);
-        let write = StepWrite {
-            key,
-            step,
-            lease,
-            result,
-        };
-        let mut session = self.conn.step_session().await?;
-        let limit = cx.settings.claim_timeout + cx.settings.commit_timeout;
-        let writing = session.write_step(&cx.begin, &write);
-        let written = with_timeout(limit, what, writing).await;
-        self.is_locked_out = written.as_ref().is_err_and(is_locked_out::<Db>);
-        let state = written.map_err(|error| commit_failed::<Db>(what, &error))?;
-        self.conn.keep_committed(session, None);
-        Ok(state)
+    /// Returns the request to lease a step, or to store its result.
+    fn request(&self, step: &str, result: Option<StepResult>) -> Arc<StepWrite> {
+        Arc::new(StepWrite {
+            key: StepKey::new(self.key, step),
+            lease: self.lease,
+            result: result.map(|result| (result, self.message.content.payload_hash())),
+        })
     }
 
     async fn renew(&mut self) -> Result<(), Retry> {
@@ -290,5 +273,12 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
         let mut session = self.conn.step_session().await?;
         statement("BEGIN", session.begin(&self.conn.cx.begin)).await?;
         Ok(session)
+    }
+}
+
+const fn retry_after(failed: WriteFailed) -> Retry {
+    match failed.may_have_committed {
+        true => Retry::UNKNOWN_COMMIT,
+        false => Retry::INFRASTRUCTURE,
     }
 }

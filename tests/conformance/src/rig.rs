@@ -12,7 +12,7 @@ use inbox_runtime::{BoxError, Envelope};
 /// rig does not have. Cases that need them are reported as not applicable. An error from any method fails the case.
 ///
 /// If the source's [`Peer`](inbox_runtime::adapter::Peer) is a sender, as with webhooks, the rig plays that sender. It
-/// keeps each published message and resends it until the source accepts or [rejects](Self::refused) it.
+/// keeps each published message and resends it until the source accepts it.
 ///
 /// No case relies on the order of arrival, unless the source declares that it acks or redelivers in order.
 #[async_trait]

@@ -213,26 +213,21 @@ impl<Db: InboxDatabase, R: CanChange> DeadLetters<Db, R> {
         }
         session.dead_letters().reset_attempts(&to_reset).await?;
         // A failed replay may have reopened a dead letter, which is then the only copy of the message.
-        for (entry, locked) in entries.iter().zip(lock(session, entries).await?) {
-            let id = entry.id.0;
-            record.check_exists(&locked)?;
-            if has_changed(entry, &locked) {
-                return Err(AdminError::Changed { id });
+        let all_locked = lock(session, entries).await?;
+        for (entry, locked) in entries.iter().zip(&all_locked) {
+            record.check_exists(locked)?;
+            if has_changed(entry, locked) {
+                return Err(AdminError::Changed { id: entry.id.0 });
             }
-            if record == Record::Keep {
-                session.dead_letters().discard(id).await?;
-            } else if !session.dead_letters().remove(id).await? {
-                return Err(AdminError::DeadLetterNotFound { id });
-            } else if let Some(key) = ClaimKey::of_dead_letter(entry) {
-                session.dead_letters().forget_discarded(key).await?;
-            }
+        }
+        match record {
+            Record::Keep => session.dead_letters().discard(&all_locked).await?,
+            Record::Forget => forget(session, entries).await?,
         }
         if let Some(key) = keys.first() {
             session.messages().lock_order(key.consumer).await?;
         }
-        for &key in &keys {
-            session.messages().remove_dead(key).await?;
-        }
+        session.messages().remove_dead(&keys).await?;
         if is_claimed {
             session.withdraw_claims(&own_keys).await?;
         }
@@ -371,6 +366,21 @@ async fn lock<Db: InboxDatabase>(
     Ok(all_locked)
 }
 
+/// Deletes locked dead letters, and the discarded ones with their ids.
+async fn forget<Db: InboxDatabase>(
+    session: &mut Session<Db>,
+    entries: &[DeadLetterEntry],
+) -> Result<(), AdminError> {
+    let ids = Vec::from_iter(entries.iter().map(|it| it.id.0));
+    if let Some(&id) = ids.first()
+        && !session.dead_letters().remove(&ids).await?
+    {
+        return Err(AdminError::DeadLetterNotFound { id });
+    }
+    let keys = Vec::from_iter(entries.iter().filter_map(ClaimKey::of_dead_letter));
+    Ok(session.dead_letters().forget_discarded(&keys).await?)
+}
+
 /// A locked dead letter that may be queued.
 struct Replay<'a> {
     entry: &'a DeadLetterEntry,
@@ -395,7 +405,7 @@ async fn queue<Db: InboxDatabase>(
                 session.messages().queue_unidentified(replay.entry).await?;
                 // A stored message has left a dead row under the old id.
                 if let Some(old) = ClaimKey::of_dead_letter(replay.entry) {
-                    session.messages().remove_dead(old).await?;
+                    session.messages().remove_dead(&[old]).await?;
                 }
                 continue;
             };

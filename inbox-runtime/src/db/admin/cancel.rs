@@ -3,11 +3,14 @@
 //! This needs no claim. The row and the dead letter change in one transaction, so a copy always finds one of them.
 
 use std::ops::RangeInclusive;
+use std::slice;
 
-use super::batch::{MAX_ROWS, until_time_is_up};
+use super::batch::{MAX_ROWS, growing, until_time_is_up};
 use super::waiting::{WaitingDetails, query};
 use crate::db::database::Storing;
-use crate::db::driver::query::{Query, Row, one_by_one};
+use crate::db::driver::chunks::by_size;
+use crate::db::driver::dialect::has_id;
+use crate::db::driver::query::{Query, Row, run};
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::filter::Filter;
 use crate::db::tables::stored::kind::RowKind;
@@ -19,6 +22,9 @@ use crate::db::values::status::IS_WAITING;
 use crate::db::values::status::MessageStatus::Dead;
 use crate::db::values::unidentified::Unidentified;
 
+/// The columns that [`StoredRows::write_locked`] needs.
+pub(super) const LOCKED_COLUMNS: &str = "id, length(payload) + length(headers) AS bytes";
+
 const CANCELED: &str = "an operator dead-lettered the waiting message";
 
 /// A waiting row whose dead letter has been written, and which must end in the same transaction.
@@ -29,12 +35,12 @@ pub(super) struct Lettered {
 }
 
 impl Lettered {
-    fn new<Db: Storing>(message: &WaitingDetails, row: &Row<Db>) -> sqlx::Result<Self> {
-        Ok(Self {
+    const fn new(message: &WaitingDetails, ordering_key: Option<String>) -> Self {
+        Self {
             id: message.entry.id.0,
             has_message_id: message.kind.unidentified().is_none(),
-            ordering_key: row.optional_text("ordering_key")?,
-        })
+            ordering_key,
+        }
     }
 }
 
@@ -43,8 +49,12 @@ impl<Db: Storing> StoredRows<'_, Db> {
     /// which case the transaction must be rolled back.
     pub(crate) async fn cancel(&mut self, message: &WaitingDetails) -> sqlx::Result<bool> {
         let (table, id, consumer) = (self.table, message.entry.id, &message.entry.consumer);
-        self.write_letter(message, DeadLetterReason::Canceled, CANCELED)
-            .await?;
+        self.write_letters(
+            slice::from_ref(message),
+            DeadLetterReason::Canceled,
+            CANCELED,
+        )
+        .await?;
         self.lock_order(consumer).await?;
         // Since it was read, the row may have ended and been reused for a rerun, or for another message with its id.
         let select = Query::<Db>::new(format!(
@@ -58,8 +68,11 @@ impl<Db: Storing> StoredRows<'_, Db> {
         if row.optional_text("rerun")?.as_deref() != message.kind.rerun() {
             return Ok(false);
         }
-        self.end_rows(consumer, &[Lettered::new(message, &row)?])
-            .await?;
+        self.end_rows(
+            consumer,
+            &[Lettered::new(message, row.optional_text("ordering_key")?)],
+        )
+        .await?;
         Ok(true)
     }
 
@@ -85,7 +98,7 @@ impl<Db: Storing> StoredRows<'_, Db> {
         self.lock_order(consumer).await?;
         let select = query::<Db>(self.tables, filter, |matches| {
             format!(
-                "SELECT id, ordering_key FROM {} WHERE {IS_WAITING}{matches} AND id BETWEEN {} AND {} \
+                "SELECT {LOCKED_COLUMNS} FROM {} WHERE {IS_WAITING}{matches} AND id BETWEEN {} AND {} \
                  ORDER BY id LIMIT {MAX_ROWS} {}",
                 self.table,
                 ids.start(),
@@ -94,96 +107,166 @@ impl<Db: Storing> StoredRows<'_, Db> {
             )
         });
         let rows = select.all(self.conn).await?;
-        let mut written = Vec::new();
-        for row in until_time_is_up(&rows) {
-            written.push(
-                self.write_locked(row, DeadLetterReason::Canceled, CANCELED)
-                    .await?,
-            );
-        }
+        let written = self
+            .write_locked(&rows, DeadLetterReason::Canceled, CANCELED)
+            .await?;
         self.end_rows(consumer, &written).await?;
         Ok((written.len() as u64, written.last().map(|row| row.id)))
     }
 
-    /// Writes the dead letter of a waiting row that the transaction has locked. `row` has its `id` and `ordering_key`.
+    /// Writes the dead letters of the first waiting `rows`, as many as there is time for. The transaction has locked them.
     pub(super) async fn write_locked(
         &mut self,
-        row: &Row<Db>,
+        rows: &[Row<Db>],
         reason: DeadLetterReason,
         why: &str,
-    ) -> sqlx::Result<Lettered> {
-        let message = self.read_waiting(row.integer("id")?).await?;
-        let message = message.ok_or(sqlx::Error::RowNotFound)?;
-        self.write_letter(&message, reason, why).await?;
-        Lettered::new(&message, row)
+    ) -> sqlx::Result<Vec<Lettered>> {
+        let read = |row: &Row<Db>| {
+            Ok((
+                row.integer::<i64>("id")?,
+                row.optional_as("bytes")?.unwrap_or(0),
+            ))
+        };
+        let rows = rows.iter().map(read).collect::<sqlx::Result<Vec<_>>>()?;
+        let (runs, mut written) = (
+            Vec::from_iter(growing(&rows).flat_map(|run| by_size(run, |row| row.1))),
+            Vec::new(),
+        );
+        for run in until_time_is_up(&runs) {
+            let ids = Vec::from_iter(run.iter().map(|row| row.0));
+            let messages = self.read_all(&ids, IS_WAITING).await?;
+            if messages.len() < ids.len() {
+                return Err(sqlx::Error::RowNotFound);
+            }
+            let key =
+                |it: &WaitingDetails| it.kind.ordering_key().map(|key| key.as_str().to_owned());
+            let count = self.write_letters(&messages, reason, why).await?;
+            written.extend(
+                messages
+                    .iter()
+                    .take(count)
+                    .map(|it| Lettered::new(it, key(it))),
+            );
+            if count < messages.len() {
+                break;
+            }
+        }
+        Ok(written)
     }
 
     /// Ends these rows, and advances their ordering keys. The transaction must hold the consumer's order lock.
     pub(super) async fn end_rows(&mut self, consumer: &str, rows: &[Lettered]) -> sqlx::Result<()> {
-        let (table, now) = (self.table, Db::CURRENT_TIME);
-        let end = |&Lettered {
-                       id, has_message_id, ..
-                   }: &Lettered| match has_message_id {
-            true => format!(
-                "UPDATE {table} SET status = {Dead}, not_before = NULL, next_attempt_at = {now}, claim_token = NULL \
-                 WHERE id = {id}"
-            ),
-            false => format!("DELETE FROM {table} WHERE id = {id}"),
+        let ids = |has_id: bool| {
+            Vec::from_iter(
+                rows.iter()
+                    .filter(|it| it.has_message_id == has_id)
+                    .map(|it| it.id),
+            )
         };
-        one_by_one::<Db>(self.conn, rows.iter().map(end).collect()).await?;
+        let (dead, deleted, now) = (ids(true), ids(false), Db::CURRENT_TIME);
+        if !dead.is_empty() {
+            let changes = format!(
+                "status = {Dead}, not_before = NULL, next_attempt_at = {now}, claim_token = NULL"
+            );
+            self.update(&changes, &has_id(dead)).await?;
+        }
+        if !deleted.is_empty() {
+            run::<Db>(self.conn, Db::delete_by_id(self.table, &deleted)).await?;
+        }
         let keys = Vec::from_iter(rows.iter().filter_map(|row| row.ordering_key.as_deref()));
         self.reorder(consumer, &keys).await
     }
 
-    async fn write_letter(
+    /// Writes the dead letters of the first `messages`, as many as there is time for, and returns their number.
+    async fn write_letters(
         &mut self,
-        message: &WaitingDetails,
+        messages: &[WaitingDetails],
         reason: DeadLetterReason,
         why: &str,
-    ) -> sqlx::Result<()> {
-        let entry = &message.entry;
-        let received = Received {
-            original: message.envelope.clone(),
-            formatted: None,
-            recorded_type: message.message_type.as_deref().map(Box::from),
-            needs_transform: message.needs_transform,
-            caused_by: message.caused_by.as_deref().map(Box::from),
-        };
-        let why = match message.steps.join("`, `") {
-            names if names.is_empty() => why.to_owned(),
-            names => format!("{why}; it had begun `{names}`, which may have taken effect"),
-        };
-        let text = match &entry.failure {
-            Some(failure) => FailureText::new(format!("{why}; its last error was: {failure}")),
-            None => FailureText::new(why),
-        };
-        let mut letter = DeadLetter::new(&message.source, received.content(), reason, &text);
-        letter.waited_in = message.kind.unidentified();
+    ) -> sqlx::Result<usize> {
+        let parts = Vec::from_iter(messages.iter().map(|it| LetterParts::new(it, why)));
+        let letters = Vec::from_iter(
+            messages
+                .iter()
+                .zip(&parts)
+                .map(|(it, parts)| parts.letter(it, reason)),
+        );
+        let first = self.letters().are_first(&letters).await?;
+        let mut count = 0;
+        let runs = Vec::from_iter(first.chunk_by(|one, next| *one && *next).map(<[_]>::len));
+        for &length in until_time_is_up(&runs) {
+            match &letters[count..count + length] {
+                [letter] => self.write_letter(letter).await?,
+                run => self.letters().store_first(run).await?,
+            }
+            count += length;
+        }
+        Ok(count)
+    }
+
+    async fn write_letter(&mut self, letter: &DeadLetter<'_>) -> sqlx::Result<()> {
         if let Some(replayed) = letter.waited_in.and_then(Unidentified::dead_letter)
             && self.letters().reopen(replayed).await?
         {
             return Ok(());
         }
-        let names;
-        match &message.kind {
-            RowKind::Stored(identified) | RowKind::Parked(identified) => {
-                letter.consumer = Some(&entry.consumer);
-                letter.id = Some(identified.id());
-                letter.tenant = entry.tenant.as_deref();
-                letter.created_at = identified.created_at;
-                letter.attempts = entry.attempts;
-                letter.rerun = identified.rerun.as_deref();
-            }
-            RowKind::Unidentified(_) => letter.consumer = Some(&entry.consumer),
-            RowKind::Unrouted(_, recipients) => {
-                names = recipients.to_string();
-                letter.recipients = Some(&names);
-            }
-        }
-        self.letters().store(&letter, ExistingEntry::Reopen).await
+        self.letters().store(letter, ExistingEntry::Reopen).await
     }
 
     fn letters(&mut self) -> DeadLetterRows<'_, Db> {
         DeadLetterRows::new(self.conn, self.statements)
+    }
+}
+
+/// The values that the dead letter of a waiting message borrows.
+struct LetterParts {
+    received: Received,
+    text: FailureText,
+    recipients: Option<String>,
+}
+
+impl LetterParts {
+    fn new(message: &WaitingDetails, why: &str) -> Self {
+        let why = match message.steps.join("`, `") {
+            names if names.is_empty() => why.to_owned(),
+            names => format!("{why}; it had begun `{names}`, which may have taken effect"),
+        };
+        Self {
+            received: Received {
+                recorded_type: message.message_type.as_deref().map(Box::from),
+                needs_transform: message.needs_transform,
+                caused_by: message.caused_by.as_deref().map(Box::from),
+                ..Received::new(message.envelope.clone())
+            },
+            text: match &message.entry.failure {
+                Some(failure) => FailureText::new(format!("{why}; its last error was: {failure}")),
+                None => FailureText::new(why),
+            },
+            recipients: match &message.kind {
+                RowKind::Unrouted(_, recipients) => Some(recipients.to_string()),
+                _ => None,
+            },
+        }
+    }
+
+    fn letter<'a>(
+        &'a self,
+        message: &'a WaitingDetails,
+        reason: DeadLetterReason,
+    ) -> DeadLetter<'a> {
+        let entry = &message.entry;
+        let mut letter =
+            DeadLetter::new(&message.source, self.received.content(), reason, &self.text);
+        letter.waited_in = message.kind.unidentified();
+        letter.recipients = self.recipients.as_deref();
+        letter.consumer = self.recipients.is_none().then_some(&entry.consumer);
+        if let Some(identified) = message.kind.identified() {
+            letter.id = Some(identified.id());
+            letter.tenant = entry.tenant.as_deref();
+            letter.created_at = identified.created_at;
+            letter.attempts = entry.attempts;
+            letter.rerun = identified.rerun.as_deref();
+        }
+        letter
     }
 }

@@ -8,7 +8,8 @@ use inbox_core::__internal::{StoredId, stored_id};
 
 use super::blocked::BlockedKey;
 use crate::db::database::Storing;
-use crate::db::driver::query::{Query, all_rows, one_by_one};
+use crate::db::driver::dialect::for_keys;
+use crate::db::driver::query::{all_rows, one_by_one, run};
 use crate::db::tables::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
 use crate::db::tables::dead_letters::DeadLetterRows;
 use crate::db::tables::stored::Delay;
@@ -102,23 +103,61 @@ impl<Db: Storing> StoredRows<'_, Db> {
         Ok(is_queued)
     }
 
-    /// Deletes a dead row unless it still has an open dead letter, and unblocks its ordering key. The row of a rerun
-    /// becomes done again instead.
+    /// Deletes the dead rows of one consumer's messages, unless they still have open dead letters, and unblocks their
+    /// ordering keys. The row of a rerun becomes done again instead.
     ///
     /// The caller must hold the consumer's [order lock](Self::lock_order).
-    pub(crate) async fn remove_dead(&mut self, key: ClaimKey<'_>) -> sqlx::Result<()> {
-        if let Some(row) = self.lock_row(key).await?
-            && matches!(row.status, Some(Dead | Stopped))
-            && self.open_letter(key).await?.is_none()
-        {
-            if !self.restore_done(row.id, key).await? {
-                let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
-                delete.integer(row.id).execute(self.conn).await?;
+    pub(crate) async fn remove_dead(&mut self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
+        let Some(consumer) = keys.first().map(|key| key.consumer) else {
+            return Ok(());
+        };
+        let (table, lock) = (self.table, Db::FOR_UPDATE);
+        let has_key = "message_id = own.message_id AND consumer_name = own.consumer_name";
+        let letter = self.select_open_letter(has_key);
+        let select = |rows: &str| {
+            format!(
+                "SELECT id, message_id, ordering_key, rerun, status, ({letter}) AS letter FROM {table} AS own \
+                 WHERE {rows} {lock}"
+            )
+        };
+        let selects = for_keys::<Db>(keys.iter().map(|key| key.condition::<Db>()), select);
+        let (mut removed, mut unblocked) = (Vec::new(), Vec::new());
+        for row in all_rows::<Db>(self.conn, selects.join("; ")).await? {
+            if !matches!(MessageStatus::read(&row)?, Some(Dead | Stopped))
+                || row.optional_integer("letter")?.is_some()
+            {
+                continue;
             }
-            self.reorder(key.consumer, row.ordering_key.as_deref().as_slice())
-                .await?;
+            let (id, message_id) = (row.integer("id")?, row.text("message_id")?);
+            let key = keys
+                .iter()
+                .find(|key| key.message_id.encoded() == message_id);
+            let is_restored = match key.zip(row.optional_text("rerun")?) {
+                Some((&key, _)) => self.restore_done(id, key).await?,
+                None => false,
+            };
+            removed.extend((!is_restored).then_some(id));
+            unblocked.extend(row.optional_text("ordering_key")?);
         }
-        Ok(())
+        if !removed.is_empty() {
+            run::<Db>(self.conn, Db::delete_by_id(table, &removed)).await?;
+        }
+        self.reorder(
+            consumer,
+            &Vec::from_iter(unblocked.iter().map(String::as_str)),
+        )
+        .await
+    }
+
+    /// Selects the id of the oldest open dead letter that meets `has_key`. Ignores those of other messages with the same
+    /// id, which have no row.
+    fn select_open_letter(&self, has_key: &str) -> String {
+        format!(
+            "SELECT min(id) FROM {} WHERE {has_key} AND {IS_OPEN_LETTER} AND reason NOT IN ('{}', '{}')",
+            self.tables.dead_letters,
+            DeadLetterReason::Collision,
+            DeadLetterReason::InvalidCreatedAt
+        )
     }
 
     async fn lock_row(&mut self, key: ClaimKey<'_>) -> sqlx::Result<Option<Locked>> {
@@ -137,16 +176,12 @@ impl<Db: Storing> StoredRows<'_, Db> {
         }))
     }
 
-    /// Returns the message's oldest open dead letter. Ignores those of other messages with its id, which have no row.
+    /// Returns the message's oldest open dead letter.
     pub(super) async fn open_letter(
         &mut self,
         key: ClaimKey<'_>,
     ) -> sqlx::Result<Option<DeadLetterEntry>> {
-        let select = key.query::<Db>(format!(
-            "SELECT min(id) FROM {} WHERE {BY_KEY} AND {IS_OPEN_LETTER} AND reason NOT IN ('{}', '{}')",
-            self.tables.dead_letters,
-            DeadLetterReason::Collision, DeadLetterReason::InvalidCreatedAt
-        ));
+        let select = key.query::<Db>(self.select_open_letter(BY_KEY));
         match select.one(self.conn).await?.optional_integer(0)? {
             Some(id) => {
                 DeadLetterRows::<Db>::new(self.conn, self.statements)

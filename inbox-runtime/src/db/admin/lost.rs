@@ -2,9 +2,10 @@
 //!
 //! The watermark does not stop a row or a dead letter, because the purge keeps their claims. A loss does not.
 
-use super::batch::{MAX_ROWS, until_time_is_up};
+use super::batch::MAX_ROWS;
+use super::cancel::LOCKED_COLUMNS;
 use crate::db::database::Storing;
-use crate::db::driver::dialect::{list, time_literal};
+use crate::db::driver::dialect::{has_id, list, time_literal};
 use crate::db::driver::query::Query;
 use crate::db::tables::stored::lease::released;
 use crate::db::tables::stored::rows::StoredRows;
@@ -47,20 +48,23 @@ impl<Db: Storing> StoredRows<'_, Db> {
 
         self.lock_order(consumer).await?;
         let select = Query::<Db>::new(format!(
-            "SELECT id, ordering_key FROM {} WHERE {is_affected} AND {IS_OPEN} \
+            "SELECT {LOCKED_COLUMNS} FROM {} WHERE {is_affected} AND {IS_OPEN} \
              ORDER BY id LIMIT {MAX_ROWS} {}",
             self.table,
             Db::FOR_UPDATE,
         ));
         let rows = select.id(consumer).uncached().all(self.conn).await?;
-        let mut written = Vec::new();
-        for row in until_time_is_up(&rows) {
-            let id: i64 = row.integer(0)?;
-            // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
-            self.update(&released(), &format!("id = {id} AND status = {Processing}"))
-                .await?;
-            written.push(self.write_locked(row, Late, LOST).await?);
-        }
+        let ids = rows
+            .iter()
+            .map(|row| row.integer("id"))
+            .collect::<sqlx::Result<Vec<_>>>()?;
+        // Workers keep retrying these rows. Below the watermark, they check their lease before the handler runs.
+        self.update(
+            &released(),
+            &format!("{} AND status = {Processing}", has_id(ids)),
+        )
+        .await?;
+        let written = self.write_locked(&rows, Late, LOST).await?;
         self.end_rows(consumer, &written).await?;
         Ok(!rows.is_empty())
     }

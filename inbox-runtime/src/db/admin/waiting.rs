@@ -12,7 +12,7 @@ use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{ClaimKey, KEY_COLUMNS};
 use crate::db::tables::filter::Filter;
 use crate::db::tables::rate_limits::RateLimitRows;
-use crate::db::tables::steps::StepRows;
+use crate::db::tables::steps::begun_steps;
 use crate::db::tables::stored::Subscriptions;
 use crate::db::tables::stored::heads::{is_blocked, select_retrying};
 use crate::db::tables::stored::kind::RowKind;
@@ -106,6 +106,15 @@ pub struct WaitingDetails {
     pub(super) kind: RowKind,
     #[serde(skip)]
     pub(super) caused_by: Option<String>,
+}
+
+impl WaitingDetails {
+    fn key(&self) -> Option<ClaimKey<'_>> {
+        Some(ClaimKey::new(
+            &self.entry.consumer,
+            self.kind.identified()?.id(),
+        ))
+    }
 }
 
 impl Subscriptions {
@@ -255,44 +264,44 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     async fn read_if(&mut self, id: i64, condition: &str) -> sqlx::Result<Option<WaitingDetails>> {
+        Ok(self.read_all(&[id], condition).await?.pop())
+    }
+
+    /// Returns the messages in those of these rows that meet `condition`, sorted by their rows' ids.
+    pub(super) async fn read_all(
+        &mut self,
+        ids: &[i64],
+        condition: &str,
+    ) -> sqlx::Result<Vec<WaitingDetails>> {
         let columns = format!(
             "{}, headers, payload, source, message_type, caused_by",
             RowKind::columns::<Db>()
         );
-        let select = format!(
-            "{} WHERE id = {id} AND {condition}",
-            self.select_entries(&columns)
-        );
-        let Some(row) = Query::<Db>::new(select)
-            .uncached()
-            .optional(self.conn)
+        let rows = only_if(&has_id(ids.iter().copied()), condition);
+        let select = Query::<Db>::new(format!("{} WHERE {rows}", self.select_entries(&columns)));
+        let mut messages = Vec::new();
+        for row in select.uncached().all(self.conn).await? {
+            let (received, _) = Received::read(row.headers("headers")?, row.payload("payload")?);
+            messages.push(WaitingDetails {
+                steps: Vec::new(),
+                entry: entry(&row)?,
+                source: row.text("source")?,
+                message_type: row.optional_text("message_type")?,
+                envelope: received.original,
+                needs_transform: received.needs_transform,
+                kind: RowKind::read(&row)?,
+                caused_by: row.optional_text("caused_by")?,
+            });
+        }
+        messages.sort_unstable_by_key(|it| it.entry.id.0);
+        let keys = Vec::from_iter(messages.iter().filter_map(WaitingDetails::key));
+        let mut begun = begun_steps::<Db>(self.conn, self.statements, &keys)
             .await?
-        else {
-            return Ok(None);
-        };
-        let (received, _) = Received::read(row.headers("headers")?, row.payload("payload")?);
-        let (entry, kind) = (entry(&row)?, RowKind::read(&row)?);
-        Ok(Some(WaitingDetails {
-            steps: self.steps(&entry.consumer, &kind).await?,
-            entry,
-            source: row.text("source")?,
-            message_type: row.optional_text("message_type")?,
-            envelope: received.original,
-            needs_transform: received.needs_transform,
-            kind,
-            caused_by: row.optional_text("caused_by")?,
-        }))
-    }
-
-    /// Returns the steps that the message in a row has begun.
-    async fn steps(&mut self, consumer: &str, kind: &RowKind) -> sqlx::Result<Vec<String>> {
-        let Some(message) = kind.identified() else {
-            return Ok(Vec::new());
-        };
-        let key = ClaimKey::new(consumer, message.id());
-        StepRows::<Db>::new(self.conn, self.statements, key)
-            .names()
-            .await
+            .into_iter();
+        for message in messages.iter_mut().filter(|it| it.key().is_some()) {
+            message.steps = begun.next().unwrap_or_default();
+        }
+        Ok(messages)
     }
 
     /// Returns a SELECT of entries, without WHERE. `columns` must include `id`, `message_id` and `ordering_key`.

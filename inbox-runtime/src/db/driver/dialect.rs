@@ -58,6 +58,9 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
     /// Whether an UPDATE can select from its own table.
     const UPDATES_FROM_ITSELF: bool = true;
 
+    /// Whether a statement that locks several rows by their keys may scan a small table, and wait for other rows.
+    const LOCKS_WHILE_SCANNING: bool = false;
+
     /// Whether a subquery in FROM can refer to the tables before it.
     const HAS_LATERAL: bool = false;
 
@@ -113,6 +116,12 @@ pub(crate) trait Dialect: Driver + inbox_core::handler::Database {
 
     /// Returns a literal to compare with a text column.
     fn text_literal(text: &str) -> String;
+
+    /// Returns a literal for a binary column.
+    #[must_use]
+    fn bytes_literal(bytes: &[u8]) -> String {
+        format!("X'{}'", hex::encode(bytes))
+    }
 
     /// Returns a text expression in a form for which `=` does not ignore trailing spaces.
     #[must_use]
@@ -210,6 +219,19 @@ pub(in crate::db) fn syntax<Db: Dialect>() -> Syntax {
 /// Precedes a query with [`Dialect::BY_INDEX`]. Statements that are sent together share a transaction.
 pub(in crate::db) fn by_index<Db: Dialect>(select: &str) -> String {
     [Db::BY_INDEX, &[select]].concat().join("; ")
+}
+
+/// Returns the statements that apply `statement` to the rows with these `keys`, each of which is a condition. They wait
+/// for no other row, and can share a round trip.
+pub(in crate::db) fn for_keys<Db: Dialect>(
+    keys: impl IntoIterator<Item = String>,
+    statement: impl Fn(&str) -> String,
+) -> Vec<String> {
+    // SQLite limits the depth of an expression to 1,000.
+    let size = if Db::LOCKS_WHILE_SCANNING { 1 } else { 250 };
+    let keys = Vec::from_iter(keys);
+    let any_of = |keys: &[String]| statement(&format!("({})", keys.join(" OR ")));
+    keys.chunks(size).map(any_of).collect()
 }
 
 pub(in crate::db) fn has_id(ids: impl IntoIterator<Item = i64>) -> String {

@@ -2,6 +2,7 @@
 
 pub(super) mod begin;
 pub(super) mod checkout;
+pub(super) mod chunks;
 pub(super) mod dialect;
 pub(super) mod lock;
 pub(super) mod query;

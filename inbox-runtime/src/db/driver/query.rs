@@ -156,7 +156,11 @@ impl<'a, Db: Driver> Query<'a, Db> {
     }
 
     pub(in crate::db) fn bytes(self, bytes: &'a [u8]) -> Self {
-        self.bind(Value::Bytes(Some(bytes)))
+        self.optional_bytes(Some(bytes))
+    }
+
+    pub(in crate::db) fn optional_bytes(self, bytes: Option<&'a [u8]>) -> Self {
+        self.bind(Value::Bytes(bytes))
     }
 
     /// Binds a number, saturating at `i64::MAX`.
@@ -214,36 +218,43 @@ impl<'a, Db: Driver> Query<'a, Db> {
 
     /// Replaces numbered parameters with `?`, and binds ids as bytes.
     fn for_mysql(self) -> Self {
-        let mut text = String::with_capacity(self.text.len());
         let mut values = Vec::with_capacity(self.values.len());
-        let mut is_quoted = false;
-        let mut characters = self.text.chars().peekable();
-        while let Some(character) = characters.next() {
-            is_quoted ^= character == '`';
-            if character != '$' || is_quoted {
-                text.push(character);
-                continue;
-            }
-            let mut number = 0;
-            while let Some(digit) = characters.next_if(char::is_ascii_digit) {
-                number = number * 10 + (digit as usize - '0' as usize);
-            }
-            text.push('?');
-            values.extend(
-                self.values
-                    .get(number.wrapping_sub(1))
-                    .map(|value| match *value {
-                        Value::Id(id) => Value::Bytes(id.map(str::as_bytes)),
-                        other => other,
-                    }),
-            );
-        }
+        let text = replace_parameters(&self.text, |position| {
+            values.extend(self.values.get(position).map(|value| match *value {
+                Value::Id(id) => Value::Bytes(id.map(str::as_bytes)),
+                other => other,
+            }));
+            "?"
+        });
         Self {
             text,
             values,
             ..self
         }
     }
+}
+
+/// Replaces `$1`, `$2`, ... in a statement for MariaDB or MySQL. `replace` gets their positions, starting at 0.
+pub(in crate::db) fn replace_parameters<'r>(
+    sql: &str,
+    mut replace: impl FnMut(usize) -> &'r str,
+) -> String {
+    let mut text = String::with_capacity(sql.len());
+    let mut is_quoted = false;
+    let mut characters = sql.chars().peekable();
+    while let Some(character) = characters.next() {
+        is_quoted ^= character == '`';
+        if character != '$' || is_quoted {
+            text.push(character);
+            continue;
+        }
+        let mut number = 0;
+        while let Some(digit) = characters.next_if(char::is_ascii_digit) {
+            number = number * 10 + (digit as usize - '0' as usize);
+        }
+        text.push_str(replace(number.wrapping_sub(1)));
+    }
+    text
 }
 
 /// The name or the position of a column in a result.

@@ -9,6 +9,7 @@ const SHARED: &str = concat!(
     include_str!("../../../sql/shared/failures.sql"),
     include_str!("../../../sql/shared/stored.sql"),
     include_str!("../../../sql/shared/outbox.sql"),
+    include_str!("../../../sql/shared/steps.sql"),
 );
 
 /// Declares a struct with a [`Template`] for each named statement.
@@ -37,7 +38,7 @@ pub(in crate::db) use templates;
 templates! {
     /// The statements that every database has.
     SharedSql {
-        watermark, count_attempt, park, dead_letter,
+        watermark, count_attempt, park, dead_letter, letter_row, probe_steps, probe_key, probe_time,
         find_copies, renew, end_lease, insert_rows, new_row, scheduled_row, due_rows, select_due, lease_rows,
         insert_retries, retry_row, followers,
         outbox_columns, take_pending, take_due, take_blocked,
@@ -54,6 +55,7 @@ pub(in crate::db) struct Syntax {
 }
 
 /// The statements of one database, and the values of the placeholders that are known at startup.
+#[derive(Clone)]
 pub(in crate::db) struct SqlFiles<'a> {
     /// The lines of each statement, by its name.
     sections: HashMap<&'static str, &'static str>,
@@ -157,6 +159,7 @@ pub(in crate::db) fn split_outside_parentheses(sql: &str, separator: char) -> (&
 }
 
 /// A statement with its table names filled in. Values are never searched for placeholders, so they may contain braces.
+#[derive(Debug)]
 pub(in crate::db) struct Template {
     /// Each remaining placeholder, after the text that precedes it.
     parts: Vec<(String, String)>,

@@ -9,12 +9,14 @@ use super::dialect::{Statements, binary, seconds};
 use super::duplicates;
 use super::early_reads::{self, EarlyReads};
 use super::errors::{ER_DUP_ENTRY, number};
+use super::prepared::inline;
 use super::session::{Next, State, Xid};
 use super::settings::table_wait;
 use crate::db::database::{Backend, Claiming};
 use crate::db::driver::begin::MAX_LOCK_WAIT;
-use crate::db::driver::dialect::{list, time_literal};
+use crate::db::driver::dialect::{Dialect as _, list};
 use crate::db::driver::query::{QueryResults, Row, all_rows, check_depth, out_of_sync, run};
+use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{
     AttemptCounts, Claim, ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, HistoryLookup,
     NextClaimed, Won, read_history, read_watermark,
@@ -32,17 +34,17 @@ impl Claiming for MySql {
         claims: &Claims<'_>,
     ) -> sqlx::Result<Vec<ClaimOutcome>> {
         check_depth(&backend.tx)?;
-        let mut group = SentClaims::new(backend, claims);
-        let options = backend
-            .state
-            .settings
-            .options(claims.begin, table_wait(claims.begin));
+        let mut group = SentClaims::new(backend, claims, false);
         backend.state.record_start(Xid(group.mark.nonce));
-        let (conn, statements) = backend.parts();
         if group.is_early && !group.fits_query() {
-            group.early_rows = look_up(conn, &group.lookups).await?;
+            group.early_rows = look_up(backend.tx.conn(), &group.lookups).await?;
         }
-        let text = format!("SET SESSION {options}; {}", group.sql(statements));
+        let Next { options, sql, .. } = group.statements(backend, table_wait(claims.begin));
+        let set = backend
+            .state
+            .prepared
+            .call(&format!("SET SESSION {options}"), &[]);
+        let (conn, text) = (backend.tx.conn(), format!("{set}; {sql}"));
         let results = QueryResults::to(conn, text).await;
         group.read(backend, results).await
     }
@@ -121,47 +123,70 @@ pub(super) struct SentClaims<'a> {
     is_early: bool,
     /// Their rows, if they needed queries of their own.
     early_rows: Vec<Row<MySql>>,
-    /// The statement that replaces the claims' timeouts with the handler's.
-    end_wait: String,
+    /// The assignments that replace the claims' timeouts with the handler's.
+    handler_waits: String,
+    /// Whether the first statement returns the echo, and whether any of the messages has a dead letter.
+    has_echo: bool,
 }
 
 impl<'a> SentClaims<'a> {
-    fn new(backend: &Backend<MySql>, claims: &Claims<'a>) -> Self {
+    fn new(backend: &Backend<MySql>, claims: &Claims<'a>, is_ahead: bool) -> Self {
         let (statements, settings) = (&backend.statements, &backend.state.settings);
-        let waits = settings.waits(&settings.lock_wait, table_wait(claims.begin));
         Self {
             claims: *claims,
             mark: ClaimMark::random(),
             lookups: select_lookups(statements, claims, &vec![true; claims.claims.len()]),
             is_early: early_reads::applies(statements.flavor, claims.begin.isolation),
             early_rows: Vec::new(),
-            end_wait: format!("SET SESSION {waits}"),
+            handler_waits: settings.waits(&settings.lock_wait, table_wait(claims.begin)),
+            has_echo: is_ahead || !claims.reads_history(),
         }
     }
 
     /// Returns the claims with their SQL, if they can share the round trip that ends a transaction.
-    pub(super) fn ahead(backend: &Backend<MySql>, claims: &Claims<'a>) -> Option<(Self, Next)> {
-        // A rerun may adopt a claim, and so skip `end_wait`.
+    pub(super) fn ahead(backend: &mut Backend<MySql>, claims: &Claims<'a>) -> Option<(Self, Next)> {
+        // A rerun may adopt a claim, and so not get the handler's timeouts.
         let has_rerun = claims.claims.iter().any(|claim| claim.rerun.is_some());
         if has_rerun || claims.claims.len() >= LOOKUPS_PER_QUERY {
             return None;
         }
-        let group = Self::new(backend, claims);
+        let group = Self::new(backend, claims, true);
         // A commit is never killed, so the server must soon end a wait that follows it.
-        let options = backend
-            .state
-            .settings
-            .options(claims.begin, seconds(MAX_LOCK_WAIT));
-        let sql = group.sql(&backend.statements);
-        Some((group, Next { options, sql }))
+        let next = group.statements(backend, seconds(MAX_LOCK_WAIT));
+        Some((group, next))
     }
 
     const fn fits_query(&self) -> bool {
         self.lookups.len() <= LOOKUPS_PER_QUERY
     }
 
-    /// Returns the statements that follow the transaction's options.
-    fn sql(&self, statements: &Statements) -> String {
+    /// Returns the transaction's options, and the statements that follow them. Those wait for a table for `table_wait`
+    /// seconds.
+    fn statements(&self, backend: &mut Backend<MySql>, table_wait: u64) -> Next {
+        let (statements, claims) = (&*backend.statements, &self.claims);
+        let State {
+            settings, prepared, ..
+        } = &mut backend.state;
+        let own_waits = settings.own_waits(claims.begin, table_wait);
+        // MariaDB can give these to single statements, which saves the SET after the insert. After a duplicate, a group
+        // and a rerun still wait for locks, so they need them for the session.
+        let is_plain = matches!(claims.claims, [claim] if claim.rerun.is_none());
+        let (waits, limit, end_waits) = match statements.flavor.is_mariadb && is_plain {
+            true => (
+                &self.handler_waits,
+                format!("SET STATEMENT {own_waits} FOR "),
+                None,
+            ),
+            false => (
+                &own_waits,
+                String::new(),
+                Some(format!("SET SESSION {}", self.handler_waits)),
+            ),
+        };
+        let mut send = |(sql, values): Statement| match is_plain {
+            true => prepared.call(&format!("{limit}{sql}"), &values),
+            false => inline(&sql, &values),
+        };
         let lookups = if self.fits_query() {
             &*self.lookups
         } else {
@@ -169,15 +194,26 @@ impl<'a> SentClaims<'a> {
         };
         // Otherwise they follow all inserts. An earlier snapshot would miss a transaction that one of them waited for.
         let (early, late) = lookups.split_at(if self.is_early { lookups.len() } else { 0 });
-        let before = select_before(statements, &self.claims);
-        let start = format!("XA START {}", Xid(self.mark.nonce));
-        let insert = insert(statements, self.claims.claims, self.mark);
-        let all = before
-            .iter()
-            .chain(early)
-            .chain([&start, &insert, &self.end_wait])
-            .chain(late);
-        Vec::from_iter(all.map(String::as_str)).join("; ")
+        let heads = select_heads(statements, claims);
+
+        let mut all = Vec::from_iter(
+            self.has_echo
+                .then(|| send(select_echo(statements, claims, self.mark))),
+        );
+        all.extend(
+            heads
+                .iter()
+                .chain(early)
+                .map(|select| format!("{limit}{select}")),
+        );
+        all.push(format!("XA START {}", Xid(self.mark.nonce)));
+        all.push(send(insert(statements, claims.claims, self.mark)));
+        all.extend(end_waits.into_iter().chain(late.iter().cloned()));
+        Next {
+            options: settings.options(claims.begin, waits),
+            sql: all.join("; "),
+            echo: self.mark.nonce,
+        }
     }
 
     /// Returns the outcomes in the order of the claims. After a duplicate, that can take more statements.
@@ -193,7 +229,8 @@ impl<'a> SentClaims<'a> {
             mut lookups,
             is_early,
             mut early_rows,
-            end_wait,
+            handler_waits,
+            has_echo,
         } = self;
         let (claims, count) = (&claims, claims.claims.len());
         let reads_history = claims.reads_history();
@@ -213,7 +250,7 @@ impl<'a> SentClaims<'a> {
             )
             .await?;
             are_won = insert_new(conn, statements, claims.claims, mark).await?;
-            run::<MySql>(conn, end_wait).await?;
+            run::<MySql>(conn, format!("SET SESSION {handler_waits}")).await?;
         }
         // The server runs nothing after a failed statement.
         if !(is_early || are_all_won && fits_query) {
@@ -223,7 +260,7 @@ impl<'a> SentClaims<'a> {
         let count_before = rows.len().checked_sub(lookups.len());
         let (before, found) = rows.split_at(count_before.ok_or_else(out_of_sync)?);
         let (has_dead_letter, heads) = match before {
-            [first, heads @ ..] if first.optional_bytes(0)?.is_none() => (true, heads),
+            [echo, heads @ ..] if has_echo => (echo.flag(1)?, heads),
             heads => (false, heads),
         };
         let mut found = found.iter();
@@ -250,35 +287,48 @@ impl<'a> SentClaims<'a> {
             check: early_reads::check(&backend.statements, claims, &results),
             rerun_counts,
         });
+        backend
+            .state
+            .prepared
+            .prepare_frequent(backend.tx.conn())
+            .await?;
         Ok(results)
     }
 }
 
+/// SQL with the parameters `$1`, `$2`, ..., and their values as literals.
+type Statement = (String, Vec<String>);
+
+/// Adds a value, and returns its parameter.
+fn parameter(values: &mut Vec<String>, value: String) -> String {
+    values.push(value);
+    format!("${}", values.len())
+}
+
 /// Returns the statement that inserts these claims.
-fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> String {
+fn insert(statements: &Statements, claims: &[Claim<'_>], mark: ClaimMark) -> Statement {
     let text = |text: Option<&str>| match text {
         Some(text) => format!("_utf8mb4 {}", binary(text)),
         None => "NULL".to_owned(),
     };
+    let mut values = Vec::new();
     let rows = list(claims, |claim| {
-        let received_at = match claim.key.created_at {
-            Some(time) => &format!(
-                "GREATEST(UTC_TIMESTAMP(6), {})",
-                time_literal::<MySql>(time)
-            ),
-            None => "UTC_TIMESTAMP(6)",
-        };
-        format!(
-            "({}, {}, {}, {}, {}, {}, {received_at})",
+        let columns = [
             binary(claim.key.message_id.encoded()),
             binary(claim.key.consumer),
             text(claim.message_type.as_deref()),
             text(claim.correlation_id.as_deref()),
             binary(claim.payload_hash.as_bytes()),
-            mark.nonce,
-        )
+            mark.nonce.to_string(),
+        ];
+        let columns = list(columns, |value| parameter(&mut values, value));
+        let Some(time) = claim.key.created_at else {
+            return format!("({columns}, UTC_TIMESTAMP(6))");
+        };
+        let time = MySql::from_epoch(&parameter(&mut values, microseconds(time).to_string()));
+        format!("({columns}, GREATEST(UTC_TIMESTAMP(6), {time}))")
     });
-    statements.sql.claim.fill(&[("rows", &rows)])
+    (statements.sql.claim.fill(&[("rows", &rows)]), values)
 }
 
 /// Inserts each claim with a statement of its own, and returns which were inserted.
@@ -293,8 +343,8 @@ async fn insert_new(
     let (mut are_won, mut size) = (Vec::with_capacity(claims.len()), 1);
     while are_won.len() < claims.len() {
         let next = claims.iter().skip(are_won.len()).take(size);
-        let inserts =
-            Vec::from_iter(next.map(|claim| insert(statements, slice::from_ref(claim), mark)));
+        let inserts = next.map(|claim| insert(statements, slice::from_ref(claim), mark));
+        let inserts = Vec::from_iter(inserts.map(|(sql, values)| inline(&sql, &values)));
         let results = QueryResults::<MySql>::to(conn, inserts.join("; ")).await;
         are_won.extend(iter::repeat_n(true, results.completed()));
         if is_inserted(results, inserts.len())? {
@@ -307,26 +357,34 @@ async fn insert_new(
     Ok(are_won)
 }
 
-/// Returns the lookups that precede the transaction: for a dead letter of any of these messages, and for the heads of
-/// their ordering keys. Each returns a row only if it finds one.
-fn select_before(statements: &Statements, claims: &Claims<'_>) -> Vec<String> {
-    let (sql, mut selects) = (&statements.sql, Vec::new());
-    let consumer = binary(claims.claims.first().map_or("", |it| it.key.consumer));
-    if !claims.reads_history() {
-        let ids = list(claims.claims, |claim| {
-            binary(claim.key.message_id.encoded())
-        });
-        selects.push(
-            sql.any_dead_letter
-                .fill(&[("ids", &ids), ("consumer", &consumer)]),
-        );
+/// Returns the statement that returns the nonce as the echo, and looks for dead letters unless the history does.
+fn select_echo(statements: &Statements, claims: &Claims<'_>, mark: ClaimMark) -> Statement {
+    let mut values = Vec::new();
+    let echo = parameter(&mut values, format!("'{}'", mark.nonce));
+    if claims.reads_history() {
+        return (format!("SELECT {echo}, 0"), values);
     }
+    let consumer = binary(claims.claims.first().map_or("", |it| it.key.consumer));
+    let consumer = parameter(&mut values, consumer);
+    let id = |claim: &Claim<'_>| parameter(&mut values, binary(claim.key.message_id.encoded()));
+    let ids = list(claims.claims, id);
+    let select = &statements.sql.any_dead_letter;
+    (
+        select.fill(&[("echo", &echo), ("ids", &ids), ("consumer", &consumer)]),
+        values,
+    )
+}
+
+/// Returns the lookups for the heads of the messages' ordering keys. Each returns a row only if it finds one.
+fn select_heads(statements: &Statements, claims: &Claims<'_>) -> Vec<String> {
     let head = |key| {
-        sql.head
+        let consumer = binary(claims.claims.first().map_or("", |it| it.key.consumer));
+        statements
+            .sql
+            .head
             .fill(&[("key", &binary(key)), ("consumer", &consumer)])
     };
-    selects.extend(claims.kept_keys().into_iter().map(head));
-    selects
+    claims.kept_keys().into_iter().map(head).collect()
 }
 
 /// Checks the results of SQL that inserts `count` claims. Returns `false` if it inserted none, because one exists.

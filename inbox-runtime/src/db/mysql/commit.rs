@@ -52,7 +52,8 @@ impl Committing for MySql {
             // Without a response from the server, all statements may have run.
             _ if number(&error).is_none() => CommitOutcome::Unknown(error),
             0 => fence_failed(error),
-            _ if is_known_rollback(&error) => CommitOutcome::Refused(error),
+            1 if is_known_rollback(&error) => CommitOutcome::Refused(error),
+            // Only the echo proves that this is the response to the commit.
             _ => CommitOutcome::Unknown(error),
         };
         (outcome, None)

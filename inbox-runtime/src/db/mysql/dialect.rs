@@ -61,6 +61,7 @@ impl Dialect for MySql {
         SUBSTRING_INDEX(SUBSTRING_INDEX(message_id, X'1F', -2), X'1F', 1), NULL)";
     const WITHOUT_SNAPSHOT: &str = "LOCK IN SHARE MODE";
     const UPDATES_FROM_ITSELF: bool = false;
+    const LOCKS_WHILE_SCANNING: bool = true;
     const HAS_RETURNING: bool = false;
     const HAS_PARTIAL_INDEXES: bool = false;
 

@@ -270,7 +270,8 @@ pub(super) async fn try_transaction(
     };
     let trial = async {
         let settings = PoolSettings::read(conn, statements.flavor).await?;
-        let (options, xid) = (settings.options(&begin, table_wait(&begin)), Xid::new());
+        let waits = settings.own_waits(&begin, table_wait(&begin));
+        let (options, xid) = (settings.options(&begin, &waits), Xid::new());
         let transaction =
             format!("SET SESSION {options}; XA START {xid}; XA END {xid}; XA ROLLBACK {xid}");
         let ran = run::<MySql>(conn, transaction).await;

@@ -7,11 +7,12 @@
 //! A first delivery costs two round trips in addition to its handler's:
 //!
 //! ```sql
-//! SET ..; SELECT ..; XA START ..; INSERT ..; SET ..        -- claim.rs
+//! SET ..; SELECT ..; XA START ..; INSERT ..                -- claim.rs
 //! XA END ..; XA COMMIT .. ONE PHASE; SET ..; SELECT ..     -- commit.rs and session.rs
 //! ```
 //!
-//! Under a backlog, the next claim joins the second one. A duplicate then costs one round trip too.
+//! Under a backlog, the next claim joins the second one, and they share their SET and their SELECT. A duplicate then costs
+//! one round trip too. MySQL needs another SET after the INSERT.
 
 mod claim;
 mod commit;
@@ -21,6 +22,7 @@ mod early_reads;
 mod inspect;
 mod interrupt;
 mod migrate;
+mod prepared;
 mod retention;
 mod schema;
 mod session;
@@ -37,7 +39,8 @@ use crate::db::driver::begin::Begin;
 use crate::db::startup::hooks::counts_more;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
 use crate::db::startup::migrate::MigrationError;
-use crate::db::tables::steps::{StepState, StepWrite};
+use crate::db::tables::probe::Probe;
+use crate::db::tables::steps::{StepGroup, StepState};
 
 impl InboxDatabase for MySql {}
 
@@ -88,12 +91,19 @@ impl Storage for MySql {
         counts_more(pool, "SHOW SESSION STATUS LIKE 'Questions'").await
     }
 
-    async fn commit_step(
+    async fn find_new(
         backend: &mut Backend<Self>,
         begin: &Begin,
-        write: &StepWrite<'_>,
-    ) -> sqlx::Result<Option<StepState>> {
-        steps::commit_step(backend, begin, write).await
+        probes: &[Probe],
+    ) -> sqlx::Result<Vec<bool>> {
+        steps::find_new(backend, begin, probes).await
+    }
+
+    async fn write_steps(
+        backend: &mut Backend<Self>,
+        group: &StepGroup<'_>,
+    ) -> sqlx::Result<Vec<StepState>> {
+        steps::write_steps(backend, group).await
     }
 
     fn is_known_rollback(error: &sqlx::Error) -> bool {

@@ -11,6 +11,7 @@ use super::dialect::{Statements, seconds};
 use super::early_reads::EarlyReads;
 use super::errors::{ER_WARNING_NOT_COMPLETE_ROLLBACK, number};
 use super::interrupt::Interrupt;
+use super::prepared::Prepared;
 use super::settings::{PoolSettings, table_wait};
 use crate::db::database::{Backend, Connecting};
 use crate::db::driver::begin::{Begin, MAX_LOCK_WAIT};
@@ -28,6 +29,7 @@ pub(crate) struct State {
     /// What the claims of that transaction have read before it began, if anything.
     pub(super) early_reads: Option<EarlyReads>,
     pub(super) settings: PoolSettings,
+    pub(super) prepared: Prepared,
     interrupt: Interrupt,
 }
 
@@ -43,7 +45,9 @@ impl State {
 pub(super) struct Next {
     /// The assignments of [`PoolSettings::options`].
     pub(super) options: String,
+    /// Its first statement returns one row, which starts with `echo`.
     pub(super) sql: String,
+    pub(super) echo: i64,
 }
 
 /// The response to a round trip that has ended a transaction.
@@ -66,10 +70,8 @@ impl Backend<MySql> {
     ) -> sqlx::Result<Vec<Row<MySql>>> {
         check_depth(&self.tx)?;
         // A commit is never killed, so the server must soon end a wait that shares its round trip.
-        let (xid, options) = (
-            Xid::new(),
-            self.state.settings.options(begin, seconds(MAX_LOCK_WAIT)),
-        );
+        let (xid, settings) = (Xid::new(), &self.state.settings);
+        let options = settings.options(begin, &settings.own_waits(begin, seconds(MAX_LOCK_WAIT)));
         self.state.record_start(xid);
         let sql = format!("SET SESSION {options}; XA START {xid}; {sql}");
         let committed = self.xa_commit(xid, Some(&sql), None).await;
@@ -120,14 +122,21 @@ impl Backend<MySql> {
     /// replaces.
     pub(super) async fn end(&mut self, end: &str, next: Option<Next>) -> Result<Ended, NotEnded> {
         // If a handler dropped a query halfway, another response can arrive in place of this one.
-        let (echo, settings) = (fastrand::u64(..).to_string(), &self.state.settings);
-        let text = match next {
-            None => format!("{end}; {}; SELECT '{echo}'", settings.restore),
-            Some(Next { options, sql }) => {
-                format!(
-                    "{end}; {}, {options}; SELECT '{echo}'; {sql}",
-                    settings.restore_others
-                )
+        let echo = next
+            .as_ref()
+            .map_or_else(|| fastrand::i64(1..), |it| it.echo)
+            .to_string();
+        let State {
+            settings, prepared, ..
+        } = &mut self.state;
+        let text = match &next {
+            None => format!(
+                "{end}; {}; SELECT '{echo}'",
+                prepared.call(&settings.restore, &[])
+            ),
+            Some(Next { options, sql, .. }) => {
+                let set = format!("{}, {options}", settings.restore_others);
+                format!("{end}; {}; {sql}", prepared.call(&set, &[]))
             }
         };
         let mut results = QueryResults::<MySql>::to(self.tx.conn(), text).await;
@@ -139,7 +148,7 @@ impl Backend<MySql> {
             ));
         };
         self.state.transaction = None;
-        let rows = results.rows.drain(..=at).take(at).collect();
+        let rows = results.rows.drain(..at).collect();
         Ok(Ended {
             rows,
             next: results,
@@ -191,6 +200,7 @@ impl Connecting for MySql {
             committing: None,
             early_reads: None,
             settings,
+            prepared: Prepared::new(statements.flavor),
             interrupt: Interrupt {
                 pool: pool.clone(),
                 lock,
@@ -210,16 +220,21 @@ impl Connecting for MySql {
 
     async fn reset(backend: &mut Backend<Self>) -> sqlx::Result<()> {
         Self::roll_back(backend).await?;
-        let (conn, state) = (backend.tx.conn(), &backend.state);
+        let (conn, state) = (backend.tx.conn(), &mut backend.state);
         let (restore, lock) = (&state.settings.restore, &state.interrupt.lock);
-        run::<Self>(conn, format!("{restore}; DO RELEASE_LOCK('{lock}')")).await?;
+        let deallocate = state.prepared.deallocate();
+        run::<Self>(
+            conn,
+            format!("{restore}{deallocate}; DO RELEASE_LOCK('{lock}')"),
+        )
+        .await?;
         unwind_to::<Self>(conn, 0).await
     }
 
     async fn begin(backend: &mut Backend<Self>, begin: &Begin) -> sqlx::Result<()> {
         check_depth(&backend.tx)?;
         let (xid, settings) = (Xid::new(), &backend.state.settings);
-        let options = settings.options(begin, table_wait(begin));
+        let options = settings.options(begin, &settings.own_waits(begin, table_wait(begin)));
         backend.state.record_start(xid);
         run::<Self>(
             backend.tx.conn(),

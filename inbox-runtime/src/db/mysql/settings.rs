@@ -72,9 +72,9 @@ impl PoolSettings {
         })
     }
 
-    /// Returns the assignments that give the session the options of its next transaction. Its statements wait for a
-    /// table for `table_wait` seconds.
-    pub(super) fn options(&self, begin: &Begin, table_wait: u64) -> String {
+    /// Returns the assignments that give the session the options of its next transaction, which end with these
+    /// [`waits`](Self::waits).
+    pub(super) fn options(&self, begin: &Begin, waits: &str) -> String {
         let flavor = self.flavor;
         let (isolation, snapshot_isolation) = match begin.isolation {
             // An UPDATE that scans a small table must skip the locked rows that it does not need. With this setting, which
@@ -99,11 +99,15 @@ impl PoolSettings {
         // The statement timeout ends the statement of a process that has died.
         let limit = seconds(begin.idle_timeout);
         format!(
-            "{}, {idle} = {}, {statement} = {}, {level} = '{isolation}'{snapshot_isolation}",
-            self.waits(&seconds(begin.lock_timeout).to_string(), table_wait),
+            "{idle} = {}, {statement} = {}, {level} = '{isolation}'{snapshot_isolation}, {waits}",
             stricter(pool_idle, limit * idle_unit),
             stricter(pool_statement, limit * statement_unit),
         )
+    }
+
+    /// Returns the [`waits`](Self::waits) of the inbox's own statements.
+    pub(super) fn own_waits(&self, begin: &Begin, for_table: u64) -> String {
+        self.waits(&seconds(begin.lock_timeout).to_string(), for_table)
     }
 
     /// Returns the assignments that limit the waits for a row and for a table, in seconds.

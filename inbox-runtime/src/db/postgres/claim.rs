@@ -14,9 +14,9 @@ use super::dialect::Statements;
 use super::durability::{push_commit, record_server};
 use super::literals::{bytes_of_hex, epoch_seconds, hex_of, plain_array, text, texts, times};
 use super::pipeline::{Pipeline, State, str_at, transaction_of};
-use super::prepared::{Prepared, inline};
-use super::procedure::Procedure;
-use super::session::{begin_to_read, between_transactions, push_begin_unchecked};
+use super::prepared::Prepared;
+use super::procedure::{Procedure, may_be_unusable};
+use super::session::{begin_to_read, between_transactions, push_bare_begin, push_begin_unchecked};
 use crate::db::database::{Backend, Claiming, Partitioning as _};
 use crate::db::driver::dialect::time_literal;
 use crate::db::driver::query::{Query, QueryResults, Row, check_depth, out_of_sync, run};
@@ -44,8 +44,7 @@ impl Claiming for Postgres {
         // This repeats at most once, because the server then chooses the table, or the claim is sent as text.
         loop {
             let mut pipeline = between_transactions(backend)?;
-            let procedure = pipeline.statements.procedure.as_ref();
-            let procedure = procedure.filter(|it| it.call().is_some());
+            let procedure = procedure_for(pipeline.statements, claims);
             let sent = push_claims(&mut pipeline, claims);
             let results = pipeline.send().await;
             if let (Some(procedure), Some(error)) = (procedure, &results.error)
@@ -151,13 +150,18 @@ pub(super) struct SentClaims<'a> {
     /// The statement that identifies the transaction. The statements for one claim do that themselves, except on
     /// Citus.
     claimed: Option<usize>,
+    calls_procedure: bool,
 }
 
 /// Adds BEGIN, the claims and, if any of them needs it, their history.
 pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -> SentClaims<'a> {
     let (claims, mark) = (group.claims, ClaimMark::random());
     pipeline.state.set_interruptible(Some(mark.nonce));
-    push_begin_unchecked(pipeline, group.begin);
+    let procedure = procedure_for(pipeline.statements, group);
+    match procedure {
+        Some(_) => push_bare_begin(pipeline, group.begin),
+        None => push_begin_unchecked(pipeline, group.begin),
+    }
     let lock_timeout = text(group.fails_on_lock.then_some(SHARED_LOCK_TIMEOUT));
     if group.fails_on_lock {
         pipeline.push(format_args!("SET LOCAL lock_timeout = {lock_timeout}"));
@@ -169,7 +173,7 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         pipeline.push(citus.sql.spread_lock_timeout.text());
     }
     let timed = group.timed();
-    let single = push_one(pipeline, group, mark.nonce);
+    let single = push_one(pipeline, group, procedure, mark.nonce);
     let insert = single.unwrap_or_else(|| push_many(pipeline, claims, timed.is_some(), mark.nonce));
     if let Some(citus) = distributed {
         pipeline.extend(citus.lock_keys(claims));
@@ -196,6 +200,9 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
     // Prepare the fence before the handler runs. If the handler drops the prepared statements, its own fence then fails
     // instead of the next claim.
     pipeline.prepare(Prepared::Fence);
+    if claims.iter().any(|claim| claim.is_leased) {
+        pipeline.prepare(Prepared::FenceForLeases);
+    }
     let claimed = (single.is_none() || distributed.is_some()).then(|| {
         let ids: &dyn Display = if history.is_some() { &"NULL" } else { &ids() };
         pipeline.execute(
@@ -215,11 +222,27 @@ pub(super) fn push_claims<'a>(pipeline: &mut Pipeline<'_>, group: &Claims<'a>) -
         history,
         heads,
         claimed,
+        calls_procedure: procedure.is_some(),
     }
 }
 
+/// Returns the procedure if it can make the settings and the claim of this group.
+fn procedure_for<'s>(statements: &'s Statements, group: &Claims<'_>) -> Option<&'s Procedure> {
+    let fits =
+        matches!(group.claims, [claim] if !claim.key.has_created_at()) && !group.fails_on_lock;
+    statements
+        .procedure
+        .as_ref()
+        .filter(|it| fits && it.is_usable())
+}
+
 /// Adds the insert of a single claim, unless the group needs [`push_many`].
-fn push_one(pipeline: &mut Pipeline<'_>, group: &Claims<'_>, nonce: i64) -> Option<usize> {
+fn push_one(
+    pipeline: &mut Pipeline<'_>,
+    group: &Claims<'_>,
+    procedure: Option<&Procedure>,
+    nonce: i64,
+) -> Option<usize> {
     let [claim] = group.claims else { return None };
     let id = text(claim.key.message_id.encoded());
     let consumer = text(claim.key.consumer);
@@ -228,11 +251,11 @@ fn push_one(pipeline: &mut Pipeline<'_>, group: &Claims<'_>, nonce: i64) -> Opti
     let hash = hex_of(&claim.payload_hash);
     let values = format_args!(r"{id},{consumer},{kind},{correlation},E'\\x{hash}',{nonce}");
     let Some(created_at) = claim.key.created_at else {
-        let procedure = pipeline.statements.procedure.as_ref();
-        return Some(match procedure.and_then(Procedure::call) {
-            Some(call) => pipeline.push(inline(call, &values.to_string())),
-            None => pipeline.execute(Prepared::Claim, values),
-        });
+        let Some(procedure) = procedure else {
+            return Some(pipeline.execute(Prepared::Claim, values));
+        };
+        let call = procedure.call(values, pipeline.statements.timeouts_of(group.begin));
+        return call.fold(None, |_, statement| Some(pipeline.push(statement)));
     };
     // Only `claim_timed` protects an old snapshot from the purge, and finds the shard of a distributed claim.
     if group.begin.isolation != Isolation::ReadCommitted
@@ -277,6 +300,9 @@ impl SentClaims<'_> {
     /// Returns the outcomes in the order of the claims, and notes the new transaction in `state`. Returns `None` if
     /// the claims must be repeated in another transaction.
     pub(super) fn read(self, state: &mut State, results: QueryResults<Postgres>) -> NextClaimed {
+        if self.calls_procedure && results.error.as_ref().is_some_and(may_be_unusable) {
+            return None;
+        }
         match self.has_moved(state, &results) {
             Ok(true) => None,
             Ok(false) => Some(self.outcomes(state, results)),

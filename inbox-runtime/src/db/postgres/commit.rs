@@ -40,7 +40,7 @@ impl Committing for Postgres {
 
         let transaction = backend.state.transaction;
         let mut pipeline = Pipeline::new(backend);
-        let fence = pipeline.execute(Prepared::Fence, format_args!("'{transaction}'"));
+        let fence = push_fence(&mut pipeline, transaction, done);
         push_bookkeeping(&mut pipeline, done);
         let commit = push_commit(&mut pipeline);
         let next = next.map(|next| push_claims(&mut pipeline, next));
@@ -92,8 +92,20 @@ impl Committing for Postgres {
     }
 }
 
-/// Adds the statements between the fence and COMMIT, which run as the pool's role. A first delivery from a broker has
-/// none.
+/// Adds the fence and returns its position. Then marks any leased rows as done, as the pool's role.
+fn push_fence(pipeline: &mut Pipeline<'_>, transaction: i64, done: &CommitRequest<'_>) -> usize {
+    let transaction = format_args!("'{transaction}'");
+    if done.leases.is_empty() {
+        return pipeline.execute(Prepared::Fence, transaction);
+    }
+    let fence = pipeline.execute(Prepared::FenceForLeases, transaction);
+    let rows = plain_array(done.leases.iter().map(|lease| lease.row));
+    let tokens = plain_array(done.leases.iter());
+    pipeline.execute(Prepared::Done, format_args!("{rows},{tokens}"));
+    fence
+}
+
+/// Adds the other statements between the fence and COMMIT, which also run as the pool's role. A first delivery has none.
 fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     let statements = pipeline.statements;
     let has_old_history =
@@ -101,15 +113,10 @@ fn push_bookkeeping(pipeline: &mut Pipeline<'_>, done: &CommitRequest<'_>) {
     let has_attempts = has_old_history || done.have_failures;
     let citus = statements.citus.as_ref();
     let two_phase = citus.and_then(|citus| citus.explain_commit(done.keys));
-    if done.leases.is_empty() && !has_attempts && two_phase.is_none() {
+    if !has_attempts && two_phase.is_none() {
         return;
     }
     pipeline.call(Prepared::BeginBookkeeping);
-    if !done.leases.is_empty() {
-        let rows = plain_array(done.leases.iter().map(|lease| lease.row));
-        let tokens = plain_array(done.leases.iter());
-        pipeline.execute(Prepared::Done, format_args!("{rows},{tokens}"));
-    }
     if has_attempts {
         let ids = texts(done.keys.iter().map(|key| Some(key.message_id.encoded()))).to_string();
         let consumer = text(done.keys.first().map(|key| key.consumer)).to_string();

@@ -10,12 +10,13 @@ use sqlx::Postgres;
 
 use super::access;
 use super::citus::statements::Citus;
+use super::guards::{CHECK_CONNECTION, Timeouts};
 use super::procedure::{self, Procedure};
 use super::{errors, pooler};
-use crate::db::driver::begin::{IDLE_MARGIN, MAX_LOCK_WAIT};
+use crate::db::driver::begin::{Begin, IDLE_MARGIN, MAX_LOCK_WAIT};
 use crate::db::driver::dialect::{Dialect, WaitLimit};
 use crate::db::driver::table_names::TableNames;
-use crate::db::driver::templates::{SharedSql, templates};
+use crate::db::driver::templates::{SharedSql, Template, templates};
 
 /// The statements on the delivery path.
 pub(super) const SQL_FILES: &str = concat!(
@@ -37,9 +38,6 @@ pub(super) const INDEX_PLANS: [(&str, &str); 2] = [
 /// Begins a transaction in which each statement sees all committed data, regardless of the database's default.
 pub(super) const BEGIN_TO_READ: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
-/// Makes the server notice a closed connection while a statement runs. It is missing on PostgreSQL 13 and Windows.
-pub(super) const CHECK_CONNECTION: (&str, &str) = ("client_connection_check_interval", "500");
-
 /// Limits the waits of the open transaction, and how long it keeps its locks if its process hangs.
 pub(super) static LIMIT_WAITS: LazyLock<String> = LazyLock::new(|| {
     let limits = timeouts(MAX_LOCK_WAIT, IDLE_MARGIN);
@@ -53,15 +51,12 @@ static LIMIT_WAITS_AND_CHECK: LazyLock<String> = LazyLock::new(|| {
     format!("{}; SET LOCAL {name} = {value}", *LIMIT_WAITS)
 });
 
-/// The settings that limit a transaction's waits, with their values in milliseconds.
-pub(super) type Timeouts = [(&'static str, i32); 2];
-
 templates! {
     /// The statements that are specific to PostgreSQL.
     PostgresSql {
         claim, claim_many, claimed, fence, begin_bookkeeping, end_bookkeeping, guard, history, head, existing,
         claim_unpartitioned, claim_partitioned, claim_timed, existing_timed, boundaries, writable,
-        adopt_claim, lease_step, store_step,
+        adopt_claim, find_new, write_steps,
         touch_attempts, forget_attempts, store, lease_settings, first_row, advance, lease, done,
     }
 }
@@ -71,6 +66,8 @@ templates! {
 pub(crate) struct Statements {
     pub(super) tables: TableNames,
     pub(super) sql: PostgresSql,
+    /// The fence of a transaction that marks leased rows as done.
+    pub(super) fence_for_leases: Template,
     pub(super) shared_sql: SharedSql,
     /// The statements that give a session a worker's own settings, and those that undo them. Behind a pooler, the
     /// settings last for one transaction, and nothing needs to be undone.
@@ -122,6 +119,10 @@ impl Statements {
                  `.behind_transaction_pooler()`; add that call"
             );
         }
+    }
+
+    pub(super) fn timeouts_of(&self, begin: &Begin) -> Timeouts {
+        timeouts(begin.lock_timeout, begin.idle_timeout.min(self.idle_limit))
     }
 
     /// Returns `true` if COMMIT AND CHAIN can replace a BEGIN.
@@ -244,6 +245,10 @@ impl Dialect for Postgres {
 
     fn text_literal(text: &str) -> String {
         super::literals::text(text).to_string()
+    }
+
+    fn bytes_literal(bytes: &[u8]) -> String {
+        format!("decode('{}', 'hex')", hex::encode(bytes))
     }
 
     fn now_plus(microseconds: &str) -> String {

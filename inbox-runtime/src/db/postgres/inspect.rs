@@ -13,13 +13,12 @@ use super::citus::layout::Layout;
 use super::citus::statements::{CLUSTER_SQL, Citus, DISTRIBUTED_SQL, GUARD};
 use super::citus::{nodes, objects};
 use super::dialect::{
-    CHECK_CONNECTION, INDEX_PLANS, LIMIT_WAITS, LaterPooler, PostgresSql, SQL_FILES, Statements,
-    timeouts,
+    INDEX_PLANS, LIMIT_WAITS, LaterPooler, PostgresSql, SQL_FILES, Statements, timeouts,
 };
-use super::guards::{FLUSH_COMMIT, READ_ONLY, unless_read_only};
+use super::guards::{CHECK_CONNECTION, FLUSH_COMMIT, READ_ONLY, unless_read_only};
 use super::literals::text;
 use super::procedure::Procedure;
-use super::{durability, partitions, pooler};
+use super::{durability, partitions, pooler, steps};
 use crate::db::driver::begin::IDLE_MARGIN;
 use crate::db::driver::dialect::syntax;
 use crate::db::driver::query::{Query, all_rows, one_row, run};
@@ -79,8 +78,9 @@ pub(super) async fn inspect(
     let isolation = pool_isolation(&mut tx, options.behind_pooler).await?;
     let mut procedure = None;
     if options.runs_handlers && options.behind_pooler && layout.is_none() {
-        let lock_timeout = text(set_by_pool.get("lock_timeout").map(String::as_str)).to_string();
-        procedure = Procedure::find(&mut tx, &names, &lock_timeout).await?;
+        let pool_value = |name| set_by_pool.get(name).map(String::as_str);
+        let restored = RESTORED.map(pool_value);
+        procedure = Procedure::find(&mut tx, &names, &settings.role, restored).await?;
     }
     let witness = match options.behind_pooler {
         true => None,
@@ -221,9 +221,21 @@ impl Found<'_> {
             files = files.extended(DISTRIBUTED_SQL);
         }
         let first_row = files.template("first_row")?.fill(&[("consumer", "$1")]);
-        let files = files.with("first_row", &first_row);
+        let guard_session = match behind_pooler {
+            true => String::new(),
+            false => files.template("guard_session")?.text(),
+        };
+        let probe = steps::probe_of_asked(&SharedSql::load(&files)?);
+        let as_inbox = format!(", {}", files.template("as_inbox")?.text());
+        let files = files
+            .with("first_row", &first_row)
+            .with("guard_session", &guard_session)
+            .with("probe", &probe);
+        let fence_for_leases = files.clone().with("then", &as_inbox).template("fence")?;
+        let files = files.with("then", "");
         Ok(Statements {
             sql: PostgresSql::load(&files)?,
+            fence_for_leases,
             shared_sql: SharedSql::load(&files)?,
             citus: self.has_citus.then(|| Citus::load(&files)).transpose()?,
             tables: names.clone(),

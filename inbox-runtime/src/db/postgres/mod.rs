@@ -12,7 +12,7 @@
 //!
 //! Behind a transaction pooler, nothing may outlive a transaction. The worker's settings then follow each BEGIN as
 //! SET LOCAL, and each EXECUTE is replaced with its SQL (`prepared.rs`). A single claim calls a procedure
-//! (`procedure.rs`).
+//! instead (`procedure.rs`).
 
 mod access;
 mod blocking_sessions;
@@ -53,7 +53,8 @@ use crate::db::driver::begin::Begin;
 use crate::db::startup::hooks::counts_more;
 use crate::db::startup::inspect::{Finding, InspectOptions, Inspection};
 use crate::db::startup::migrate::MigrationError;
-use crate::db::tables::steps::{StepState, StepWrite};
+use crate::db::tables::probe::Probe;
+use crate::db::tables::steps::{StepGroup, StepState};
 
 impl InboxDatabase for Postgres {}
 
@@ -152,12 +153,19 @@ impl Storage for Postgres {
         ))
     }
 
-    async fn commit_step(
+    async fn find_new(
         backend: &mut Backend<Self>,
-        begin: &Begin,
-        write: &StepWrite<'_>,
-    ) -> sqlx::Result<Option<StepState>> {
-        steps::commit_step(backend, begin, write).await
+        _begin: &Begin,
+        probes: &[Probe],
+    ) -> sqlx::Result<Vec<bool>> {
+        steps::find_new(backend, probes).await
+    }
+
+    async fn write_steps(
+        backend: &mut Backend<Self>,
+        group: &StepGroup<'_>,
+    ) -> sqlx::Result<Vec<StepState>> {
+        steps::write_steps(backend, group).await
     }
 
     /// Citus can raise an internal error after it has committed, while it waits for the worker nodes.

@@ -7,11 +7,11 @@ use std::time::SystemTime;
 use sqlx::{PgConnection, Postgres, Row as _};
 
 use super::dialect::{INDEX_PLANS, Statements};
-use super::errors::{DIVISION_BY_ZERO, sqlstate};
+use super::guards::explain_guard;
 use super::interrupt::Interrupt;
 use super::prepared::{Prepared, inline};
 use crate::db::database::Backend;
-use crate::db::driver::query::{QueryResults, Row, out_of_sync, read_only};
+use crate::db::driver::query::{QueryResults, Row, out_of_sync};
 use crate::db::worker::durability::Server;
 
 #[derive(Debug)]
@@ -131,7 +131,7 @@ impl<'s> Pipeline<'s> {
         let is_prepared = is_preparing || self.state.prepared.contains(&statement);
         if !is_prepared && !self.statements.behind_pooler {
             let name = self.state.name_of(statement).to_string();
-            let template = statement.template(&self.statements.sql);
+            let template = statement.template(self.statements);
             let position = self.push(template.fill(&[("name", &name)]));
             self.preparing.push((position, statement));
         }
@@ -140,7 +140,7 @@ impl<'s> Pipeline<'s> {
     /// Adds an EXECUTE, preceded by its PREPARE if necessary. Behind a pooler, adds the statement itself.
     pub(super) fn execute(&mut self, statement: Prepared, arguments: impl Display) -> usize {
         if self.statements.behind_pooler {
-            let prepare = statement.template(&self.statements.sql).text();
+            let prepare = statement.template(self.statements).text();
             return self.push(inline(&prepare, &arguments.to_string()));
         }
         self.prepare(statement);
@@ -193,10 +193,8 @@ impl<'s> Pipeline<'s> {
     /// Sends the statements, and returns results that show which one failed.
     pub(super) async fn send(self) -> QueryResults<Postgres> {
         let mut results = QueryResults::to(self.conn, self.text).await;
-        if self.writable == Some(results.completed() + 1)
-            && results.error.as_ref().and_then(sqlstate) == Some(DIVISION_BY_ZERO)
-        {
-            results.error = Some(read_only());
+        if self.writable == Some(results.completed() + 1) {
+            results.error = results.error.map(explain_guard);
         }
         for (position, statement) in self.preparing {
             // A rollback does not undo a PREPARE.

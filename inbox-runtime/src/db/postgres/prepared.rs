@@ -2,7 +2,7 @@
 
 use std::iter::zip;
 
-use super::dialect::PostgresSql;
+use super::dialect::Statements;
 use crate::db::driver::templates::Template;
 
 /// A statement that a session prepares when it first needs it.
@@ -17,12 +17,14 @@ pub(super) enum Prepared {
     Boundaries,
     Claimed,
     Fence,
+    FenceForLeases,
     BeginBookkeeping,
     EndBookkeeping,
     History,
     Head,
     Existing,
-    LeaseStep,
+    FindNew,
+    WriteSteps,
     LeaseSettings,
     Advance,
     Lease,
@@ -41,12 +43,14 @@ impl Prepared {
             Self::Boundaries => "inbox_boundaries",
             Self::Claimed => "inbox_claimed",
             Self::Fence => "inbox_fence",
+            Self::FenceForLeases => "inbox_fence_for_leases",
             Self::BeginBookkeeping => "inbox_begin_bookkeeping",
             Self::EndBookkeeping => "inbox_end_bookkeeping",
             Self::History => "inbox_history",
             Self::Head => "inbox_head",
             Self::Existing => "inbox_existing",
-            Self::LeaseStep => "inbox_lease_step",
+            Self::FindNew => "inbox_find_new",
+            Self::WriteSteps => "inbox_write_steps",
             Self::LeaseSettings => "inbox_lease_settings",
             Self::Advance => "inbox_advance",
             Self::Lease => "inbox_lease",
@@ -55,7 +59,8 @@ impl Prepared {
     }
 
     /// Returns the PREPARE statement.
-    pub(super) const fn template(self, sql: &PostgresSql) -> &Template {
+    pub(super) const fn template(self, statements: &Statements) -> &Template {
+        let sql = &statements.sql;
         match self {
             Self::Writable => &sql.writable,
             Self::Claim => &sql.claim,
@@ -66,12 +71,14 @@ impl Prepared {
             Self::Boundaries => &sql.boundaries,
             Self::Claimed => &sql.claimed,
             Self::Fence => &sql.fence,
+            Self::FenceForLeases => &statements.fence_for_leases,
             Self::BeginBookkeeping => &sql.begin_bookkeeping,
             Self::EndBookkeeping => &sql.end_bookkeeping,
             Self::History => &sql.history,
             Self::Head => &sql.head,
             Self::Existing => &sql.existing,
-            Self::LeaseStep => &sql.lease_step,
+            Self::FindNew => &sql.find_new,
+            Self::WriteSteps => &sql.write_steps,
             Self::LeaseSettings => &sql.lease_settings,
             Self::Advance => &sql.advance,
             Self::Lease => &sql.lease,

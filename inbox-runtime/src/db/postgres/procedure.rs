@@ -1,12 +1,13 @@
 //! Makes a single claim through a procedure, behind a transaction pooler.
 //!
 //! A pooler allows no PREPARE, so the server would plan the claim for each message. Each of its sessions keeps the plan
-//! of a procedure instead. The fence is not one, because a handler may have switched to a role that cannot call it.
+//! of a procedure instead, which also saves the statements for the transaction's settings.
 //!
 //! The procedure is generated from the statement `claim`, and holds no data, so it is no numbered migration. Its name
 //! ends with a hash of its code, which keeps a release from replacing that of another. Without it, as on Citus or in a
 //! database that another tool has migrated, the claim is sent as text like every other statement.
 
+use std::fmt::Display;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -16,9 +17,9 @@ use sqlx::{PgConnection, Postgres};
 
 use super::citus::objects;
 use super::errors::{INSUFFICIENT_PRIVILEGE, UNDEFINED_FUNCTION, sqlstate};
-use super::guards::{FLUSH_COMMIT, unless_read_only};
+use super::guards::{CHECK_CONNECTION, FLUSH_COMMIT, Timeouts, unless_read_only};
 use super::literals::text;
-use crate::db::driver::dialect::syntax;
+use crate::db::driver::dialect::{list, syntax};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::templates::SqlFiles;
@@ -31,40 +32,56 @@ const SQL: &str = concat!(
 /// A procedure that the startup inspection has found.
 #[derive(Debug)]
 pub(super) struct Procedure {
-    call: String,
+    name: String,
+    /// The arguments that are the same for every claim.
+    settings: String,
+    /// Whether the pool sets a role. The login role may then be unable to call the procedure.
+    set_role: Option<String>,
     is_forgotten: AtomicBool,
 }
 
 impl Procedure {
-    /// Returns the procedure if this role can use it. `lock_timeout` is the pool's, as a literal.
+    /// Returns the procedure if this role can use it. The last argument has the settings that the pool makes.
     pub(super) async fn find(
         conn: &mut PgConnection,
         names: &TableNames,
-        lock_timeout: &str,
+        role: &str,
+        [lock_timeout, synchronous_commit]: [Option<&str>; 2],
     ) -> sqlx::Result<Option<Self>> {
         let code = Code::new(names)?;
         if !code.look_up(conn).await?.flag("is_usable")? {
             return Ok(None);
         }
         Ok(Some(Self {
-            call: code.fill("call_procedure", ("lock_timeout", lock_timeout))?,
+            name: objects::name(&names.plain, &code.suffix),
+            settings: list([lock_timeout, synchronous_commit, Some(role)], |it| {
+                text(it).to_string()
+            }),
+            set_role: (role != "none").then(|| format!("SET LOCAL role = {}", text(role))),
             is_forgotten: AtomicBool::new(false),
         }))
     }
 
-    /// Returns a PREPARE that can replace that of `claim`, unless the procedure is gone.
-    pub(super) fn call(&self) -> Option<&str> {
-        (!self.is_forgotten.load(Relaxed)).then_some(&self.call)
+    pub(super) fn is_usable(&self) -> bool {
+        !self.is_forgotten.load(Relaxed)
     }
 
-    /// Stops using the procedure if `error` can mean that it is missing or forbidden, and returns `true` in that case.
+    /// Returns the statements that make a transaction's settings, and its claim with these `values`.
+    pub(super) fn call(
+        &self,
+        values: impl Display,
+        timeouts: Timeouts,
+    ) -> impl Iterator<Item = String> {
+        let (Self { name, settings, .. }, [(_, lock), (_, idle)]) = (self, timeouts);
+        let call = format!("CALL {name}({values},{settings},'{lock}','{idle}')");
+        self.set_role.clone().into_iter().chain([call])
+    }
+
+    /// Stops using the procedure if it [may be unusable](may_be_unusable), and returns `true` in that case.
     ///
     /// If the error has another cause, such as the table's privileges, the claim as text reports it.
     pub(super) fn forget_if_unusable(&self, error: &sqlx::Error) -> bool {
-        let is_unusable = matches!(
-            sqlstate(error),
-            Some(UNDEFINED_FUNCTION | INSUFFICIENT_PRIVILEGE)
-        );
+        let is_unusable = may_be_unusable(error);
         if is_unusable && !self.is_forgotten.swap(true, Relaxed) {
             tracing::info!(
                 "the claim's procedure cannot be called; claims work without it until the next start"
@@ -72,6 +89,14 @@ impl Procedure {
         }
         is_unusable
     }
+}
+
+/// Returns `true` if `error` can mean that the procedure is missing or forbidden.
+pub(super) fn may_be_unusable(error: &sqlx::Error) -> bool {
+    matches!(
+        sqlstate(error),
+        Some(UNDEFINED_FUNCTION | INSUFFICIENT_PRIVILEGE)
+    )
 }
 
 /// Returns the statement that creates the procedure, if it is missing and this role owns the tables.
@@ -85,7 +110,9 @@ pub(super) async fn pending(
         return Ok(None);
     }
     let body = text(&*code.body).to_string();
-    code.fill("create_procedure", ("body", &body)).map(Some)
+    let name = objects::name(&names.plain, &code.suffix);
+    let create = SqlFiles::new(SQL, names, syntax::<Postgres>()).template("create_procedure")?;
+    Ok(Some(create.fill(&[("procedure", &name), ("body", &body)])))
 }
 
 /// Returns the statement that drops this release's procedure, if it exists.
@@ -107,13 +134,6 @@ impl<'a> Code<'a> {
             suffix: suffix(&names.plain)?,
             body: body(names)?,
         })
-    }
-
-    fn fill(&self, statement: &str, value: (&str, &str)) -> sqlx::Result<String> {
-        let name = objects::name(&self.names.plain, &self.suffix);
-        let template =
-            SqlFiles::new(SQL, self.names, syntax::<sqlx::Postgres>()).template(statement)?;
-        Ok(template.fill(&[("procedure", &name), value]))
     }
 
     async fn look_up(&self, conn: &mut PgConnection) -> sqlx::Result<Row<Postgres>> {
@@ -142,7 +162,9 @@ fn body(names: &TableNames) -> sqlx::Result<String> {
         .with("flush_commit", FLUSH_COMMIT);
     let prepare = files.template("claim")?.text();
     let (_, claim) = prepare.split_once(" AS ").unwrap_or_default();
-    Ok(files.template("procedure_body")?.fill(&[("claim", claim)]))
+    let check_connection = format!("'{}', '{}'", CHECK_CONNECTION.0, CHECK_CONNECTION.1);
+    let values = [("claim", claim), ("check_connection", &check_connection)];
+    Ok(files.template("procedure_body")?.fill(&values))
 }
 
 /// Returns the end of the procedure's name. It leaves out the schema, which only the server may know.

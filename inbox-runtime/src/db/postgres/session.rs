@@ -7,9 +7,9 @@ use futures_util::future::BoxFuture;
 use inbox_core::__internal::{Isolation, WorkerTx, driver};
 use sqlx::{PgPool, Postgres};
 
-use super::dialect::{BEGIN_TO_READ, Statements, timeouts};
+use super::dialect::{BEGIN_TO_READ, Statements};
 use super::durability::commit;
-use super::errors::{DIVISION_BY_ZERO, sqlstate};
+use super::guards::explain_guard;
 use super::interrupt::Interrupt;
 use super::literals::text;
 use super::pipeline::{Pipeline, State, str_at};
@@ -18,7 +18,7 @@ use crate::db::database::{Backend, Connecting, Replicating as _};
 use crate::db::driver::begin::Begin;
 use crate::db::driver::dialect::Dialect as _;
 use crate::db::driver::lock::locking;
-use crate::db::driver::query::{begin_counted, check_depth, out_of_sync, read_only, unwind_to};
+use crate::db::driver::query::{begin_counted, check_depth, out_of_sync, unwind_to};
 
 /// Divides by zero if an administrator has made the database read-only, so that tasks wait for a session as in an
 /// outage. RAISE would be clearer, but loading PL/pgSQL costs a new session as much as several messages.
@@ -71,10 +71,7 @@ impl Connecting for Postgres {
         let setup = pipeline.into_text();
         let begun = begin_counted::<Self>(backend.tx.conn(), setup).await;
         let begun = begun.inspect_err(|error| backend.statements.notice_pooler(error));
-        begun.map_err(|error| match sqlstate(&error) {
-            Some(DIVISION_BY_ZERO) => read_only(),
-            _ => error,
-        })?;
+        begun.map_err(explain_guard)?;
         for _ in 0..spare_levels(&backend.statements) {
             backend.tx.add_spare_level().await?;
         }
@@ -188,10 +185,21 @@ pub(super) fn push_begin(pipeline: &mut Pipeline<'_>, begin: &Begin) {
 }
 
 /// Adds BEGIN, and the timeouts that differ from the worker's. The caller must check that the database is writable.
+pub(super) fn push_begin_unchecked(pipeline: &mut Pipeline<'_>, begin: &Begin) {
+    push_bare_begin(pipeline, begin);
+    after_begin(pipeline);
+    for (name, value) in pipeline.statements.timeouts_of(begin) {
+        if !pipeline.statements.worker_timeouts.contains(&(name, value)) {
+            pipeline.push(format_args!("SET LOCAL {name} = {value}"));
+        }
+    }
+}
+
+/// Adds BEGIN without any settings.
 ///
 /// Between two transactions at the default isolation level, it uses COMMIT AND CHAIN instead of BEGIN if it can, which
 /// saves the server about 3% of a small message's cost.
-pub(super) fn push_begin_unchecked(pipeline: &mut Pipeline<'_>, begin: &Begin) {
+pub(super) fn push_bare_begin(pipeline: &mut Pipeline<'_>, begin: &Begin) {
     let statements = pipeline.statements;
     let is_chainable = begin.isolation == Isolation::ReadCommitted && statements.can_chain();
     let was_chainable = std::mem::replace(&mut pipeline.state.is_chainable, is_chainable);
@@ -206,25 +214,24 @@ pub(super) fn push_begin_unchecked(pipeline: &mut Pipeline<'_>, begin: &Begin) {
             pipeline.push("SET transaction_read_only = off");
         }
     }
-    after_begin(pipeline);
-    let idle = begin.idle_timeout.min(statements.idle_limit);
-    for (name, value) in timeouts(begin.lock_timeout, idle) {
-        if !statements.worker_timeouts.contains(&(name, value)) {
-            pipeline.push(format_args!("SET LOCAL {name} = {value}"));
-        }
-    }
+    pipeline.state.is_open = true;
 }
 
 /// Begins a read-only transaction with the worker's timeouts.
 pub(super) async fn begin_to_read(backend: &mut Backend<Postgres>) -> sqlx::Result<()> {
     let mut pipeline = between_transactions(backend)?;
-    pipeline.state.is_chainable = false;
-    pipeline.push(BEGIN_TO_READ);
-    after_begin(&mut pipeline);
+    push_begin_to_read(&mut pipeline);
     pipeline.run().await.map(drop)
 }
 
-fn after_begin(pipeline: &mut Pipeline<'_>) {
+pub(super) fn push_begin_to_read(pipeline: &mut Pipeline<'_>) {
+    pipeline.state.is_chainable = false;
+    pipeline.push(BEGIN_TO_READ);
+    after_begin(pipeline);
+}
+
+/// Gives the transaction the worker's settings.
+pub(super) fn after_begin(pipeline: &mut Pipeline<'_>) {
     pipeline.state.is_open = true;
     // A pooler may give each transaction another session.
     if pipeline.statements.behind_pooler {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::claim::{AttemptCounts, BY_KEY, ClaimKey};
-use crate::db::driver::dialect::{Dialect, age};
-use crate::db::driver::query::Row;
+use super::claim::{AttemptCounts, BY_KEY, ClaimKey, KEY_COLUMNS};
+use crate::db::driver::dialect::{Dialect, age, list};
+use crate::db::driver::query::{Row, run};
 use crate::db::driver::rows::rows;
 use crate::db::values::failure_text::FailureText;
 
@@ -37,6 +37,23 @@ impl<Db: Dialect> AttemptRows<'_, Db> {
             key.query(self.select("attempts, starts", Db::FOR_UPDATE))
         };
         counts(&select.one(self.conn).await?)
+    }
+
+    /// Creates or rewrites the rows of these messages, without changing their counts.
+    pub(in crate::db) async fn touch(self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let rows = list(keys, |key| {
+            let [id, consumer] = [key.message_id.encoded(), key.consumer].map(Db::text_literal);
+            format!("({id}, {consumer}, 0, 0, '')")
+        });
+        let (table, changes) = (self.table, [("last_failed_at", Db::CURRENT_TIME)]);
+        let upsert = format!(
+            "INSERT INTO {table} ({KEY_COLUMNS}, attempts, starts, last_failure) VALUES {rows} {}",
+            Db::on_conflict(table, KEY_COLUMNS, &changes, "TRUE")
+        );
+        run::<Db>(self.conn, upsert).await
     }
 
     /// Returns a message's counts.

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::__internal::{PayloadHash, StoredId};
 
 use crate::db::driver::begin::Begin;
-use crate::db::driver::dialect::{Dialect, time_literal};
+use crate::db::driver::dialect::{Dialect, for_keys, time_literal};
 use crate::db::driver::query::{Driver, Query, Row, one_by_one};
 use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::from_micros;
@@ -94,17 +94,22 @@ pub(crate) async fn withdraw_all<Db: Dialect>(
     statements: &Db::Statements,
     keys: &[ClaimKey<'_>],
 ) -> sqlx::Result<()> {
-    let (tables, mut deletes) = (Db::table_names(statements), Vec::new());
+    let (tables, mut conditions) = (Db::table_names(statements), Vec::new());
     for &key in keys {
         if Db::HAS_PARTITIONS && key.has_created_at() {
             withdraw::<Db>(conn, statements, key).await?;
             continue;
         }
         let in_shard = in_shard(tables, &Db::text_literal(key.message_id.encoded()));
-        let (table, has_key) = (&tables.processed, key.condition::<Db>());
-        deletes.push(format!("DELETE FROM {table} WHERE {has_key}{in_shard}"));
+        conditions.push(key.condition::<Db>() + &in_shard);
     }
-    let count = deletes.len();
+    let (table, count) = (&tables.processed, conditions.len());
+    let delete = |rows: &str| format!("DELETE FROM {table} WHERE {rows}");
+    let deletes = match tables.tenant {
+        // A statement that names one tenant goes to one shard.
+        Some(_) => conditions.iter().map(|row| delete(row)).collect(),
+        None => for_keys::<Db>(conditions, delete),
+    };
     if one_by_one::<Db>(conn, deletes).await? != count {
         return Err(sqlx::Error::Protocol(NOT_DELETED.to_owned()));
     }
@@ -221,6 +226,8 @@ pub struct Claim<'a> {
     pub(crate) correlation_id: Option<Cow<'a, str>>,
     pub(crate) payload_hash: PayloadHash,
     pub(crate) lookup: HistoryLookup,
+    /// Whether its commit also marks a leased row as done.
+    pub(crate) is_leased: bool,
     /// The ordering key of a stored message.
     pub(crate) ordering_key: Option<&'a str>,
     /// The ordering key of an inline delivery. The claim looks for that key's unfinished rows.
@@ -232,7 +239,7 @@ pub struct Claim<'a> {
 /// How much of a message's history its claim reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HistoryLookup {
-    /// Only whether there is a dead letter in any state, for a first delivery. This costs no round trip, but may miss
+    /// Only whether there is a dead letter in any state, for a first delivery or an untried row. This costs no round trip, but may miss
     /// one that commits during the claim. If there is one, the outcome has `StoredAs::Unknown`.
     AnyDeadLetter,
     /// The attempts and the open dead letter, for a message that was leased from its consumer's own row.
@@ -272,8 +279,9 @@ impl<'a> Claim<'a> {
                 .correlation_id
                 .as_deref()
                 .map(|id| storable(Cow::Borrowed(id))),
-            payload_hash: PayloadHash::of(&content.original.payload),
+            payload_hash: content.payload_hash(),
             lookup: HistoryLookup::All,
+            is_leased: false,
             ordering_key: None,
             kept_key: None,
             rerun: None,
@@ -396,7 +404,7 @@ impl ExistingClaim {
 
     /// Compares a message with the one that the claim was made for. Returns `None` for a copy.
     pub(crate) fn difference(&self, content: Content<'_>) -> Option<Difference> {
-        let hash = PayloadHash::of(&content.original.payload);
+        let hash = content.payload_hash();
         let has_other_payload = hash.differs_from(self.payload_hash.as_deref());
         content.difference(self.message_type.as_deref(), has_other_payload)
     }

@@ -1,4 +1,4 @@
-//! The SQL of dead letters: store, list, replay and discard.
+//! Reads, locks and replays dead letters. `new_letters.rs` writes them, and `discarded.rs` discards them.
 
 use std::collections::BTreeMap;
 
@@ -6,20 +6,18 @@ use bytes::Bytes;
 use inbox_core::__internal::StoredId;
 use inbox_core::MessageId;
 
-use super::attempts::AttemptRows;
 use super::claim::{BY_KEY, ClaimKey};
 use super::erase::IS_NOT_ERASED;
 use super::filter::{DeadLetterState, Filter};
-use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, has_id, list};
-use crate::db::driver::query::{Query, Row, all_rows, one_by_one, required};
+use crate::db::driver::dialect::{Dialect, as_micros, count_up_to, for_keys, has_id};
+use crate::db::driver::query::{Query, Row, all_rows, changed, one_by_one, required};
 use crate::db::driver::rows::rows;
 use crate::db::driver::time::microseconds;
 use crate::db::values::content::{Content, Difference};
 use crate::db::values::dead_letter::{
-    DeadLetter, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterReason,
-    ExistingEntry, cause, entry_key_of,
+    DeadLetter, DeadLetterCause, DeadLetterDetails, DeadLetterEntry, DeadLetterReason, cause,
+    entry_key_of,
 };
-use crate::db::values::failure_text::storable_id;
 use crate::db::values::letter_status::{
     ALL_OPEN_LETTERS, IS_BLOCKING, IS_CLOSED_LETTER, IS_DISCARDED, IS_IN_FORCE, IS_OPEN_LETTER,
 };
@@ -38,142 +36,6 @@ rows! {
 }
 
 impl<Db: Dialect> DeadLetterRows<'_, Db> {
-    /// Stores a dead letter. `existing` controls how an existing entry is updated.
-    pub(crate) async fn store(
-        self,
-        letter: &DeadLetter<'_>,
-        existing: ExistingEntry,
-    ) -> sqlx::Result<()> {
-        // The claim keeps the first message's hash, but the copies of a forced collision must not reopen its entry.
-        if letter.reason == DeadLetterReason::Collision && letter.rerun.is_none() {
-            let forced = Query::<Db>::new(format!(
-                "SELECT id FROM {} WHERE entry_key = $1 AND replayed_at IS NOT NULL AND rerun IS NOT NULL",
-                self.table
-            ));
-            if forced
-                .bytes(&letter.entry_key())
-                .optional(self.conn)
-                .await?
-                .is_some()
-            {
-                return Ok(());
-            }
-        }
-        // A later version's status or reason may say that the message has had an effect. If a copy replaced it with
-        // `unknown_type`, for example, a replay would no longer need force.
-        let may_reopen = &format!(
-            "({0}.{IS_CLOSED_LETTER} OR ({0}.{IS_OPEN_LETTER} AND {0}.reason IN ({1})))",
-            self.table,
-            list(DeadLetterReason::ALL, |reason| format!("'{reason}'"))
-        );
-        let reopens = match existing {
-            ExistingEntry::Reopen => may_reopen,
-            ExistingEntry::Leave => &format!("{}.{IS_CLOSED_LETTER}", self.table),
-        };
-        let insert = Db::sql(self.statements)
-            .dead_letter
-            .fill(&[("reopens", reopens)]);
-        let stored = Query::<Db>::new(insert)
-            .id(letter.id.map(|id| storable_id(id.encoded())).as_deref())
-            .id(letter.consumer)
-            .content(&letter.content.columns(letter.source))
-            .bytes(&letter.entry_key())
-            .text(letter.handler)
-            .text(letter.reason.as_str())
-            .failure(letter.text)
-            .integer(i32::try_from(letter.attempts).unwrap_or(i32::MAX))
-            .text(letter.recipients)
-            .id(letter.tenant)
-            .id(cause::id(letter).as_str())
-            .text(letter.rerun)
-            .time(letter.created_at)
-            .execute(self.conn)
-            .await
-            .map_err(Db::explain_sequence_error)?;
-        // Unless that is why nothing was written, acknowledging the message would lose it.
-        if existing == ExistingEntry::Reopen && stored == 0 {
-            let kept = Query::<Db>::new(format!(
-                "SELECT id FROM {} WHERE entry_key = $1 AND NOT {may_reopen}",
-                self.table
-            ));
-            kept.bytes(&letter.entry_key())
-                .uncached()
-                .one(self.conn)
-                .await?;
-        }
-        if let Some((consumer, id)) = letter.key() {
-            let this = DeadLetterRows::<Db>::new(self.conn, self.statements);
-            let (key, content) = (ClaimKey::new(consumer, id), letter.content);
-            this.take_copy(key, letter.source, content, false).await?;
-        }
-        // A replay needs the message's full age, to tell whether the claim of a copy may have expired.
-        if let Some(waited_in) = letter.waited_in {
-            let messages = &self.tables.messages;
-            let since = format!(
-                "(SELECT delayed_since FROM {messages} WHERE id = {})",
-                waited_in.row
-            );
-            let entry = has_entry::<Db>(self.conn, self.table, letter).await?;
-            let update = Query::<Db>::new(format!(
-                "UPDATE {} SET first_failed_at = {since} WHERE {entry} AND first_failed_at > {since}",
-                self.table
-            ));
-            update.uncached().execute(self.conn).await?;
-        }
-        // These reasons can occur without a counted failure. Write the attempts row anyway, so that a copy whose
-        // snapshot is too old to see the dead letter gets a serialization conflict.
-        if let DeadLetterReason::AttemptsExhausted
-        | DeadLetterReason::Blocked
-        | DeadLetterReason::Canceled = letter.reason
-            && let (Some(consumer), Some(message_id)) = (letter.consumer, letter.id)
-        {
-            let key = ClaimKey::new(consumer, message_id);
-            AttemptRows::<Db>::new(self.conn, self.statements)
-                .record(key, None, 0)
-                .await?;
-        }
-        Ok(())
-    }
-
-    /// Gives the open entry of a message its latest copy, if that comes from another source. The first source may have
-    /// been renamed, and a replay would then wait for it.
-    ///
-    /// With `retries_vary`, any payload is a copy of the entry that blocks the message.
-    pub(crate) async fn take_copy(
-        self,
-        key: ClaimKey<'_>,
-        source: &str,
-        content: Content<'_>,
-        retries_vary: bool,
-    ) -> sqlx::Result<()> {
-        let (table, payload) = (self.table, &content.original.payload);
-        let select = key.query::<Db>(format!(
-            "SELECT id, payload, message_type FROM {} WHERE {IS_OPEN_LETTER} AND source <> $4 \
-             AND (NOT {retries_vary} OR {IS_BLOCKING}) ORDER BY id",
-            self.comparable("id, payload, message_type, source", IS_IN_FORCE)
-        ));
-        let entry_key = entry_key_of(key.consumer, key.message_id, content);
-        let select = select.bytes(&entry_key).text(source).uncached();
-        let (message_type, mut found) = (content.message_type(), None);
-        for row in select.all(self.conn).await? {
-            let is_copy = row.payload(1)? == *payload || (retries_vary && found.is_none());
-            if is_copy && row.optional_text(2)?.as_deref() == message_type.as_deref() {
-                found = Some(row.integer::<i64>(0)?);
-            }
-        }
-        let Some(id) = found else {
-            return Ok(());
-        };
-        // The headers say how the source read the payload, so all three belong together.
-        let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET source = $1, message_type = $2, headers = $3, payload = $4, \
-             caused_by = COALESCE($5, caused_by) WHERE id = {id} AND {IS_OPEN_LETTER}"
-        ));
-        let columns = content.columns(source);
-        let update = update.content(&columns).uncached();
-        update.execute(self.conn).await.map(drop)
-    }
-
     /// Returns a subquery of the entries that may be those of a message: a few with the id `$1` and the consumer `$2`
     /// that meet `condition`, and the one with the entry key `$3`. It has their `columns`, `status` and `reason`.
     pub(super) fn comparable(&self, columns: &str, condition: &str) -> String {
@@ -228,25 +90,6 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         let select = format!("SELECT id FROM {table} WHERE entry_key = $1 AND {IS_IN_FORCE}");
         let select = Query::<Db>::new(select).bytes(&entry_key).uncached();
         Ok(select.optional(self.conn).await?.is_some())
-    }
-
-    /// Records that the dead-letter hook runs in this transaction, which has claimed the message and stored `letter`.
-    /// Returns `false` if the hook has already committed for this message.
-    pub(crate) async fn mark_hook(
-        self,
-        key: ClaimKey<'_>,
-        letter: &DeadLetter<'_>,
-    ) -> sqlx::Result<bool> {
-        let (table, now) = (self.table, Db::CURRENT_TIME);
-        let select = format!("SELECT id FROM {table} WHERE {BY_KEY} AND hook_ran_at IS NOT NULL");
-        if key.query::<Db>(select).optional(self.conn).await?.is_some() {
-            return Ok(false);
-        }
-        let entry = has_entry::<Db>(self.conn, table, letter).await?;
-        let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET hook_ran_at = {now} WHERE {entry}"
-        ));
-        check_written(update.uncached().execute(self.conn).await?).and(Ok(true))
     }
 
     /// Counts the entries that match a filter, up to its limit.
@@ -351,20 +194,17 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         row.as_ref().map(entry).transpose()
     }
 
-    /// Reads those of these entries again that still exist, and locks them in order until the transaction ends.
+    /// Reads those of these entries again that still exist, and locks them until the transaction ends. They must be
+    /// sorted by id.
     pub(crate) async fn lock(
         self,
         entries: &[DeadLetterEntry],
     ) -> sqlx::Result<Vec<DeadLetterEntry>> {
         let (columns, table, lock) = (columns::<Db>(), self.table, Db::FOR_UPDATE);
-        let select = |it: &DeadLetterEntry| {
-            format!(
-                "SELECT {columns} FROM {table} WHERE id = {} {lock}",
-                it.id.0
-            )
-        };
-        let selects = Vec::from_iter(entries.iter().map(select)).join("; ");
-        let rows = all_rows::<Db>(self.conn, selects).await?;
+        let select =
+            |rows: &str| format!("SELECT {columns} FROM {table} WHERE {rows} ORDER BY id {lock}");
+        let selects = for_keys::<Db>(entries.iter().map(is_entry), select);
+        let rows = all_rows::<Db>(self.conn, selects.join("; ")).await?;
         rows.iter().map(entry).collect()
     }
 
@@ -389,15 +229,14 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         by: &str,
     ) -> sqlx::Result<()> {
         let (table, now, by) = (self.table, Db::CURRENT_TIME, Db::text_literal(by));
-        let update = |it: &DeadLetterEntry| {
+        let update = |rows: &str| {
             format!(
                 "UPDATE {table} SET status = 'replayed', replayed_at = {now}, replayed_by = {by}, \
-                 replays = replays + 1 WHERE id = {}",
-                it.id.0
+                 replays = replays + 1 WHERE {rows}"
             )
         };
-        let written =
-            one_by_one::<Db>(self.conn, Vec::from_iter(entries.iter().map(update))).await?;
+        let updates = for_keys::<Db>(entries.iter().map(is_entry), update);
+        let written = one_by_one::<Db>(self.conn, updates).await?;
         check_written((written == entries.len()).into())
     }
 
@@ -415,16 +254,14 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
     /// Resets the attempt counts of the messages of dead letters.
     pub(crate) async fn reset_attempts(self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
         let attempts = &self.tables.attempts;
-        let delete =
-            |key: &ClaimKey<'_>| format!("DELETE FROM {attempts} WHERE {}", key.condition::<Db>());
-        let deletes = Vec::from_iter(keys.iter().map(delete));
+        let delete = |rows: &str| format!("DELETE FROM {attempts} WHERE {rows}");
+        let deletes = for_keys::<Db>(keys.iter().map(|key| key.condition::<Db>()), delete);
         one_by_one::<Db>(self.conn, deletes).await.map(drop)
     }
 
-    /// Deletes an entry and returns whether there was one.
-    pub(crate) async fn remove(self, id: i64) -> sqlx::Result<bool> {
-        let delete = Query::<Db>::new(format!("DELETE FROM {} WHERE id = $1", self.table));
-        Ok(delete.integer(id).execute(self.conn).await? > 0)
+    /// Deletes one or more entries, and returns whether all of them existed.
+    pub(crate) async fn remove(self, ids: &[i64]) -> sqlx::Result<bool> {
+        Ok(changed::<Db>(self.conn, Db::delete_by_id(self.table, ids)).await? == ids.len())
     }
 
     /// Builds a query for the entries that match `filter`. `select` gets the text that follows FROM.
@@ -454,6 +291,10 @@ pub(in crate::db) const fn check_written(rows: u64) -> sqlx::Result<()> {
         0 => Err(sqlx::Error::RowNotFound),
         _ => Ok(()),
     }
+}
+
+fn is_entry(entry: &DeadLetterEntry) -> String {
+    format!("id = {}", entry.id.0)
 }
 
 /// The columns that [`entry`] reads.
@@ -524,19 +365,4 @@ fn entry<Db: Dialect>(row: &Row<Db>) -> sqlx::Result<DeadLetterEntry> {
         discarded_at: row.optional_time("discarded_at_micros")?,
         replayed_at: row.optional_time("replayed_at_micros")?,
     })
-}
-
-/// Returns the condition for the entry of `letter`, by its id.
-///
-/// At REPEATABLE READ, MariaDB locks the gap before an entry that is updated by its key. Other dead letters would then
-/// wait for this one's hook.
-async fn has_entry<Db: Dialect>(
-    conn: &mut Db::Connection,
-    table: &str,
-    letter: &DeadLetter<'_>,
-) -> sqlx::Result<String> {
-    let entry_key = letter.entry_key();
-    let select = Query::<Db>::new(format!("SELECT id FROM {table} WHERE entry_key = $1"));
-    let row = select.bytes(&entry_key).uncached().optional(conn).await?;
-    Ok(has_id(row.map(|row| row.integer(0)).transpose()?))
 }

@@ -7,24 +7,33 @@ use inbox_core::__internal::PayloadHash;
 use super::claim::{BY_KEY, ClaimKey};
 use super::dead_letters::{DeadLetterRows, check_written};
 use super::erase::IS_NOT_ERASED;
-use crate::db::driver::dialect::Dialect;
-use crate::db::driver::query::Query;
-use crate::db::values::dead_letter::DeadLetter;
+use crate::db::driver::chunks::by_size;
+use crate::db::driver::dialect::{Dialect, for_keys, has_id};
+use crate::db::driver::query::{Query, changed, one_by_one};
+use crate::db::values::dead_letter::{DeadLetter, DeadLetterEntry};
 use crate::db::values::failure_text::storable_id;
 use crate::db::values::letter_status::{IS_BLOCKING, IS_DISCARDED, IS_IN_FORCE, IS_OPEN_LETTER};
 
 impl<Db: Dialect> DeadLetterRows<'_, Db> {
-    /// Replaces the message of a locked entry with its hash.
-    pub(crate) async fn discard(self, id: i64) -> sqlx::Result<()> {
-        let (table, now) = (self.table, Db::CURRENT_TIME);
-        let select = Query::<Db>::new(format!("SELECT payload FROM {table} WHERE id = $1"));
-        let hash = PayloadHash::of(&select.integer(id).one(self.conn).await?.payload(0)?);
-        let update = Query::<Db>::new(format!(
-            "UPDATE {table} SET discarded_at = {now}, payload_hash = $2, payload = $3, headers = '', \
-             status = CASE WHEN {IS_OPEN_LETTER} THEN 'discarded' ELSE 'superseded' END WHERE id = $1"
-        ));
-        let update = update.integer(id).bytes(hash.as_bytes()).bytes(b"");
-        check_written(update.execute(self.conn).await?)
+    /// Replaces the messages of locked entries with their hashes.
+    pub(crate) async fn discard(self, entries: &[DeadLetterEntry]) -> sqlx::Result<()> {
+        let (table, now, nothing) = (self.table, Db::CURRENT_TIME, Db::bytes_literal(b""));
+        for entries in by_size(entries, |it| it.payload_bytes) {
+            let rows = has_id(entries.iter().map(|it| it.id.0));
+            let select = Query::<Db>::new(format!("SELECT id, payload FROM {table} WHERE {rows}"));
+            let mut hashes = String::new();
+            for row in select.uncached().all(self.conn).await? {
+                let (id, hash): (i64, _) = (row.integer(0)?, PayloadHash::of(&row.payload(1)?));
+                hashes += &format!(" WHEN {id} THEN {}", Db::bytes_literal(hash.as_bytes()));
+            }
+            let update = format!(
+                "UPDATE {table} SET discarded_at = {now}, payload_hash = CASE id{hashes} END, payload = {nothing}, \
+                 headers = '', status = CASE WHEN {IS_OPEN_LETTER} THEN 'discarded' ELSE 'superseded' END WHERE {rows}"
+            );
+            let discarded = changed::<Db>(self.conn, update).await?;
+            check_written((discarded == entries.len()).into())?;
+        }
+        Ok(())
     }
 
     /// Returns `true` if an operator has discarded the message of `letter`, so that this copy need not be kept.
@@ -49,10 +58,7 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
                 IS_IN_FORCE
             )
         ));
-        let (entry_key, hash) = (
-            letter.entry_key(),
-            PayloadHash::of(&letter.content.original.payload),
-        );
+        let (entry_key, hash) = (letter.entry_key(), letter.content.payload_hash());
         let select = select
             .id(&*id)
             .id(letter.consumer)
@@ -81,10 +87,11 @@ impl<Db: Dialect> DeadLetterRows<'_, Db> {
         update.execute(self.conn).await.map(drop)
     }
 
-    /// Deletes the discarded entries with this key.
-    pub(crate) async fn forget_discarded(self, key: ClaimKey<'_>) -> sqlx::Result<()> {
-        let table = self.table;
-        let delete = format!("DELETE FROM {table} WHERE {BY_KEY} AND {IS_DISCARDED}");
-        key.query::<Db>(delete).execute(self.conn).await.map(drop)
+    /// Deletes the discarded entries with these keys.
+    pub(crate) async fn forget_discarded(self, keys: &[ClaimKey<'_>]) -> sqlx::Result<()> {
+        let delete =
+            |rows: &str| format!("DELETE FROM {} WHERE {rows} AND {IS_DISCARDED}", self.table);
+        let deletes = for_keys::<Db>(keys.iter().map(|key| key.condition::<Db>()), delete);
+        one_by_one::<Db>(self.conn, deletes).await.map(drop)
     }
 }

@@ -6,10 +6,12 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use inbox_core::__internal::{PayloadHash, StepResult};
+use inbox_core::__internal::{PayloadHash, StepResult, StoredId};
 
 use super::claim::{BY_KEY, ClaimKey, KEY_COLUMNS};
-use crate::db::driver::dialect::Dialect;
+use crate::db::database::{Backend, Connecting};
+use crate::db::driver::begin::Begin;
+use crate::db::driver::dialect::{Dialect, list};
 use crate::db::driver::query::{Driver, Query, Row, all_rows};
 use crate::db::values::user_data::read_step_result;
 
@@ -34,19 +36,63 @@ impl StepLease {
         format!("{:016x}", self.token)
     }
 
-    fn until<Db: Dialect>(self) -> String {
+    /// Returns the state of a step that has no result, and is leased with this token.
+    pub(in crate::db) fn state_if_held_by(self, token: &str) -> StepState {
+        match token == self.token() {
+            true => StepState::Leased,
+            false => StepState::Busy,
+        }
+    }
+
+    pub(in crate::db) fn until<Db: Dialect>(self) -> String {
         Db::now_plus(&self.duration.as_micros().to_string())
     }
 }
 
 /// A request to lease a step, or to store its result.
 #[derive(Debug)]
-pub(crate) struct StepWrite<'a> {
-    pub(crate) key: ClaimKey<'a>,
-    pub(crate) step: &'a str,
+pub(crate) struct StepWrite {
+    pub(crate) key: StepKey,
     pub(crate) lease: StepLease,
     /// The result to store, with the hash of the message's payload.
-    pub(crate) result: Option<(&'a StepResult, &'a PayloadHash)>,
+    pub(crate) result: Option<(StepResult, PayloadHash)>,
+}
+
+impl StepWrite {
+    pub(crate) fn result_size(&self) -> usize {
+        self.result
+            .as_ref()
+            .map_or(0, |(result, _)| result.json.len())
+    }
+}
+
+/// The writes that share a transaction.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StepGroup<'a> {
+    pub(crate) begin: &'a Begin,
+    pub(crate) writes: &'a [&'a StepWrite],
+    /// Whether to fail at a lock as soon as the database can, even if it would round the timeout up.
+    pub(crate) fails_on_lock: bool,
+}
+
+impl StepGroup<'_> {
+    pub(in crate::db) fn has_results(&self) -> bool {
+        self.writes.iter().any(|it| it.result.is_some())
+    }
+}
+
+/// Commits a group with statements of their own for each write.
+pub(in crate::db) async fn write_rowwise<Db: Connecting>(
+    backend: &mut Backend<Db>,
+    group: &StepGroup<'_>,
+) -> sqlx::Result<Vec<StepState>> {
+    Db::begin(backend, group.begin).await?;
+    let ((conn, statements), mut states) = (backend.parts(), Vec::new());
+    for write in group.writes {
+        let mut rows = StepRows::<Db>::new(conn, statements, write.key.message());
+        states.push(rows.write(write).await?);
+    }
+    Db::commit(backend).await.and(Ok(states))
 }
 
 /// The state of a step after a [`StepWrite`].
@@ -65,17 +111,14 @@ pub(crate) enum StepState {
 }
 
 impl StepState {
-    /// Reads the result of the SELECT of [`lease_sql`].
-    pub(in crate::db) fn read<Db: Driver>(rows: &[Row<Db>]) -> sqlx::Result<Self> {
-        let [row] = rows else {
-            return Ok(Self::Busy);
-        };
-        let Some(result) = row.optional_bytes(0)?.map(read_step_result) else {
-            return Ok(Self::Leased);
-        };
-        Ok(Self::Completed {
-            result,
-            payload_hash: row.optional_bytes(1)?,
+    /// Reads a row that starts with the columns `result`, `payload_hash` and `leased_by`.
+    pub(in crate::db) fn read<Db: Driver>(row: &Row<Db>, lease: StepLease) -> sqlx::Result<Self> {
+        Ok(match row.optional_bytes(0)?.map(read_step_result) {
+            Some(result) => Self::Completed {
+                result,
+                payload_hash: row.optional_bytes(1)?,
+            },
+            None => lease.state_if_held_by(&row.text(2)?),
         })
     }
 }
@@ -108,17 +151,17 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
     }
 
     /// Leases a step, unless it has a result or another attempt holds its lease. Stores a result even without the lease.
-    pub(in crate::db) async fn write(&mut self, write: &StepWrite<'_>) -> sqlx::Result<StepState> {
-        let StepWrite { step, lease, .. } = *write;
-        let Some((result, hash)) = write.result else {
+    async fn write(&mut self, write: &StepWrite) -> sqlx::Result<StepState> {
+        let (step, lease) = (&*write.key.step, write.lease);
+        let Some((result, hash)) = &write.result else {
             return self.lease(step, lease).await;
         };
-        if let Some(stored) = self.store("", step, result, hash).await? {
+        if let Some(stored) = self.store(step, result, hash).await? {
             return Ok(stored);
         }
         // Another attempt was first, or the row is gone. This finds that attempt's result, or else creates the row.
         let state = self.lease(step, lease).await?;
-        Ok(self.store("", step, result, hash).await?.unwrap_or(state))
+        Ok(self.store(step, result, hash).await?.unwrap_or(state))
     }
 
     async fn lease(&mut self, step: &str, lease: StepLease) -> sqlx::Result<StepState> {
@@ -131,19 +174,18 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
                 .all(self.conn)
                 .await?;
         }
-        StepState::read(&rows)
+        StepState::read(rows.first().ok_or(sqlx::Error::RowNotFound)?, lease)
     }
 
-    /// Stores a result with one UPDATE, after the SQL `prefix`. Returns `None` if the row has a result, or is gone.
-    pub(in crate::db) async fn store(
+    /// Stores a result with one UPDATE. Returns `None` if the row has a result, or is gone.
+    async fn store(
         &mut self,
-        prefix: &str,
         step: &str,
         result: &StepResult,
         payload_hash: &PayloadHash,
     ) -> sqlx::Result<Option<StepState>> {
         let update = format!(
-            "{prefix}UPDATE {} SET result = $4, payload_hash = $5, written_at = {} \
+            "UPDATE {} SET result = $4, payload_hash = $5, written_at = {} \
              WHERE {BY_KEY} AND step = $3 AND result IS NULL",
             self.table,
             Db::CURRENT_TIME
@@ -180,16 +222,6 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
         update.execute(self.conn).await.map(drop)
     }
 
-    /// Returns the names of the steps that have begun, sorted.
-    pub(in crate::db) async fn names(&mut self) -> sqlx::Result<Vec<String>> {
-        let select = format!(
-            "SELECT step FROM {} WHERE {BY_KEY} ORDER BY step",
-            self.table
-        );
-        let rows = self.query(select).all(self.conn).await?;
-        rows.iter().map(|row| row.text(0)).collect()
-    }
-
     fn query(&self, text: String) -> Query<'c, Db> {
         let query = self.key.query(text);
         if Db::KEEPS_PLANS {
@@ -198,6 +230,33 @@ impl<'c, Db: Dialect> StepRows<'c, Db> {
             query
         }
     }
+}
+
+/// Returns the names of the steps that each of these messages has begun, sorted.
+pub(in crate::db) async fn begun_steps<Db: Dialect>(
+    conn: &mut Db::Connection,
+    statements: &Db::Statements,
+    keys: &[ClaimKey<'_>],
+) -> sqlx::Result<Vec<Vec<String>>> {
+    let ids = list(keys, |key| Db::text_literal(key.message_id.encoded()));
+    let table = &Db::table_names(statements).steps;
+    let select = format!(
+        "SELECT {KEY_COLUMNS}, step FROM {table} WHERE message_id IN ({ids}) ORDER BY step"
+    );
+    let mut begun = vec![Vec::new(); keys.len()];
+    for row in all_rows::<Db>(conn, select).await? {
+        let (id, consumer) = (row.text(0)?, row.text(1)?);
+        let is_own =
+            |key: &ClaimKey<'_>| key.message_id.encoded() == id && key.consumer == consumer;
+        if let Some(names) = keys
+            .iter()
+            .position(is_own)
+            .and_then(|at| begun.get_mut(at))
+        {
+            names.push(row.text(2)?);
+        }
+    }
+    Ok(begun)
 }
 
 /// Names one step of one message.
@@ -216,6 +275,15 @@ impl StepKey {
             step: step.to_owned(),
         }
     }
+
+    /// Returns the message id, the consumer and the step.
+    pub(in crate::db) fn parts(&self) -> [&str; 3] {
+        [&self.message_id, &self.consumer, &self.step]
+    }
+
+    fn message(&self) -> ClaimKey<'_> {
+        ClaimKey::new(&self.consumer, StoredId::from_encoded(&self.message_id))
+    }
 }
 
 /// Returns the numbers of the `steps` that have a result or are leased, so that they would make no call.
@@ -230,7 +298,7 @@ pub(in crate::db) async fn without_call<Db: Dialect>(
         is_expired::<Db>(max_lease),
     );
     let selects = Vec::from_iter(steps.iter().map(|(number, key)| {
-        let [id, consumer, step] = [&key.message_id, &key.consumer, &key.step].map(|it| Db::text_literal(it));
+        let [id, consumer, step] = key.parts().map(Db::text_literal);
         format!(
             "SELECT {number} AS number FROM {table} WHERE message_id = {id} AND consumer_name = {consumer} \
              AND step = {step} AND (result IS NOT NULL OR NOT ({is_expired}))"
@@ -273,14 +341,14 @@ pub(in crate::db) fn lease_sql<Db: Dialect>(
             Db::on_conflict(table, &key, &changes, &is_free),
         ),
         format!(
-            "SELECT result, payload_hash FROM {table} WHERE message_id = {id} AND consumer_name = {consumer} \
-             AND step = {step} AND (result IS NOT NULL OR leased_by = {token})"
+            "SELECT result, payload_hash, leased_by FROM {table} WHERE message_id = {id} \
+             AND consumer_name = {consumer} AND step = {step}"
         ),
     ]
 }
 
 /// A lease that was written in the future counts as expired, because the clock has since been set back.
-fn is_expired<Db: Dialect>(max_lease: Duration) -> String {
+pub(in crate::db) fn is_expired<Db: Dialect>(max_lease: Duration) -> String {
     let future = Db::now_plus(&max_lease.as_micros().to_string());
     let is_over = Db::is_reached("leased_until", Db::CURRENT_TIME);
     format!("{is_over} OR written_at > {future}")

@@ -1,9 +1,10 @@
 //! A message in its two forms: the original, which is stored, and the one that handlers see.
 
 use std::borrow::Cow;
+use std::sync::OnceLock;
 
 use bytes::Bytes;
-use inbox_core::__internal::{InvalidDocument, read_document};
+use inbox_core::__internal::{InvalidDocument, PayloadHash, read_document};
 use inbox_core::Envelope;
 
 use super::failure_text::storable;
@@ -29,6 +30,7 @@ pub(crate) struct Received {
     pub(crate) recorded_type: Option<Box<str>>,
     /// See [`Content::caused_by`].
     pub(crate) caused_by: Option<Box<str>>,
+    pub(in crate::db) payload_hash: OnceLock<PayloadHash>,
 }
 
 impl Received {
@@ -39,6 +41,7 @@ impl Received {
             recorded_type: None,
             caused_by: None,
             needs_transform: false,
+            payload_hash: OnceLock::new(),
         }
     }
 
@@ -79,6 +82,7 @@ impl Received {
             recorded_type: self.recorded_type.as_deref(),
             caused_by: self.caused_by.as_deref(),
             needs_transform: self.needs_transform,
+            payload_hash: Some(&self.payload_hash),
         }
     }
 }
@@ -94,9 +98,18 @@ pub struct Content<'a> {
     pub(crate) caused_by: Option<&'a str>,
     pub(super) needs_transform: bool,
     recorded_type: Option<&'a str>,
+    payload_hash: Option<&'a OnceLock<PayloadHash>>,
 }
 
 impl<'a> Content<'a> {
+    /// Returns the hash that tells a copy from another message with the same id. Computing it can take longer than a
+    /// transaction, so a received message keeps it.
+    pub(crate) fn payload_hash(self) -> PayloadHash {
+        let hash = || PayloadHash::of(&self.original.payload);
+        self.payload_hash
+            .map_or_else(hash, |it| *it.get_or_init(hash))
+    }
+
     /// Returns the value of the `message_type` column.
     pub(crate) fn message_type(self) -> Option<Cow<'a, str>> {
         let recorded = self.recorded_type.map(Cow::Borrowed);
@@ -138,6 +151,7 @@ impl<'a> From<&'a Envelope> for Content<'a> {
             caused_by: None,
             envelope,
             needs_transform: false,
+            payload_hash: None,
         }
     }
 }

@@ -56,6 +56,11 @@ pub(in crate::db) const fn read_step_result(json: Vec<u8>) -> StepResult {
     StepResult { json }
 }
 
+/// Returns the value of the column `result`.
+pub(in crate::db) fn step_result_column(result: &StepResult) -> &[u8] {
+    &result.json
+}
+
 impl<'a, Db: Driver> Query<'a, Db> {
     /// Binds five parameters, for the columns [`CONTENT`].
     pub(in crate::db) fn content(self, columns: &'a ContentColumns<'_>) -> Self {
@@ -66,8 +71,8 @@ impl<'a, Db: Driver> Query<'a, Db> {
             .id(columns.caused_by)
     }
 
-    pub(in crate::db) fn step_result(self, result: &'a StepResult) -> Self {
-        self.bytes(&result.json)
+    pub(in crate::db) fn step_result(self, result: impl Into<Option<&'a StepResult>>) -> Self {
+        self.optional_bytes(result.into().map(step_result_column))
     }
 
     pub(in crate::db) fn failure(self, text: impl Into<Option<&'a FailureText>>) -> Self {

@@ -22,7 +22,8 @@ use crate::db::tables::claim::{
     ClaimKey, ClaimMark, ClaimOutcome, Claims, ExistingClaim, FoundClaim, NextClaimed,
 };
 use crate::db::tables::outbox::RELAY_LOCK;
-use crate::db::tables::steps::{StepRows, StepState, StepWrite};
+use crate::db::tables::probe::Probe;
+use crate::db::tables::steps::{StepGroup, StepState};
 use crate::db::tables::stored::{LeaseTerms, LeasedMessage};
 
 /// A commit that loses its connection after this long was probably stalled, and may still be.
@@ -364,29 +365,29 @@ impl<Db: InboxDatabase> Session<Db> {
         Db::begin_locked(&mut self.backend, begin, RELAY_LOCK).await
     }
 
-    /// Leases a step or stores its result, in its own transaction. A result that it finds becomes durable too. The
-    /// transaction is in doubt in the same cases as a [`commit`](Self::commit).
-    pub(crate) async fn write_step(
+    /// Returns for each probe whether it has found nothing. No transaction stays open.
+    pub(crate) async fn find_new(
         &mut self,
         begin: &Begin,
-        write: &StepWrite<'_>,
-    ) -> sqlx::Result<StepState> {
+        probes: &[Probe],
+    ) -> sqlx::Result<Vec<bool>> {
         self.check_primary()?;
+        self.forget_transaction();
+        Db::find_new(&mut self.backend, begin, probes).await
+    }
+
+    /// Leases steps and stores results, in one transaction. A result that it finds becomes durable too. The transaction
+    /// is in doubt in the same cases as a [`commit`](Self::commit).
+    pub(crate) async fn write_steps(
+        &mut self,
+        group: &StepGroup<'_>,
+    ) -> sqlx::Result<Vec<StepState>> {
+        self.check_primary()?;
+        self.forget_transaction();
         self.commit_began = Some(Instant::now());
-        let committed = Db::commit_step(&mut self.backend, begin, write).await;
-        // A lease can time out at a lock before its COMMIT, and then leaves nothing running.
-        let has_ended =
-            |error| Db::is_known_rollback(error) || Db::classify(error) == ErrorClass::Transient;
-        self.end_commit(committed.as_ref().err().is_none_or(has_ended));
-        if let Some(state) = committed? {
-            return Ok(state);
-        }
-        self.begin(begin).await?;
-        let (conn, statements) = self.backend.parts();
-        let state = StepRows::<Db>::new(conn, statements, write.key)
-            .write(write)
-            .await?;
-        self.commit().await.and(Ok(state))
+        let states = Db::write_steps(&mut self.backend, group).await;
+        self.end_commit(states.as_ref().err().is_none_or(is_rejected::<Db>));
+        states
     }
 
     /// Advances ordering keys and leases the messages that have been due longest, in its own transaction.
@@ -397,6 +398,12 @@ impl<Db: InboxDatabase> Session<Db> {
         self.check_primary()?;
         Db::lease(&mut self.backend, terms).await
     }
+}
+
+/// Returns `true` if the server has answered with an error that a single row can cause, or has certainly rolled back.
+pub(crate) fn is_rejected<Db: InboxDatabase>(error: &sqlx::Error) -> bool {
+    Db::is_known_rollback(error)
+        || (error.as_database_error().is_some() && !Db::classify(error).is_outage())
 }
 
 impl<Db: InboxDatabase> Drop for Session<Db> {

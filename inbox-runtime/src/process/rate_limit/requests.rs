@@ -7,16 +7,12 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use inbox_core::HandlerError;
-use tokio::sync::oneshot;
 
-use crate::context::{LimitReply, LimitRequest, Queued, RateLimit};
+use crate::context::{LimitReply, LimitRequest, Next, Queued, RateLimit, Turn};
 use crate::db::{InboxDatabase, Session};
 use crate::process::connection::Connection;
 use crate::process::outcome::Retry;
 use crate::process::report::statement;
-
-/// SQLite allows 500 SELECTs in one statement, and each request can need one.
-const MAX_REQUESTS: usize = 256;
 
 /// Sends a request, and returns without a session. Not cancel safe, because it may be committing for other tasks.
 pub(in crate::process) async fn send<Db: InboxDatabase>(
@@ -24,19 +20,14 @@ pub(in crate::process) async fn send<Db: InboxDatabase>(
     limit: &RateLimit,
     request: LimitRequest,
 ) -> Result<LimitReply, Retry> {
-    let (reply, mut replied) = oneshot::channel();
-    limit.queued().push((request, reply));
-    // The writer may need this slot.
-    conn.release();
+    let mut pending = limit.writer.push(request);
     loop {
-        let _writer = tokio::select! {
-            biased;
-            reply = &mut replied => return reply.or(Err(Retry::INFRASTRUCTURE)),
-            writer = limit.writer.lock() => writer,
-        };
-        // A failure is logged, and reaches every request as a dropped sender.
-        let _ = write(conn, limit).boxed().await;
         conn.release();
+        match pending.next().await {
+            Next::Reply(reply) => return reply.ok_or(Retry::INFRASTRUCTURE),
+            // A failure is logged, and reaches every request as a dropped sender.
+            Next::Write(turn) => _ = write(conn, limit, turn).boxed().await,
+        }
     }
 }
 
@@ -57,13 +48,10 @@ pub(in crate::process) async fn throttle<Db: InboxDatabase>(
 async fn write<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     limit: &RateLimit,
+    turn: Turn<'_, LimitRequest, LimitReply>,
 ) -> Result<(), Retry> {
     let (cx, session) = (conn.cx, conn.step_session().await);
-    let requests = {
-        let mut queued = limit.queued();
-        let count = queued.len().min(MAX_REQUESTS);
-        Vec::from_iter(queued.drain(..count))
-    };
+    let requests = turn.take();
     let mut session = session?;
     statement("BEGIN", session.begin(&cx.begin)).await?;
     let deciding = decide(&mut session, limit, &requests, cx.settings.lease);
@@ -78,7 +66,7 @@ async fn write<Db: InboxDatabase>(
 async fn decide<Db: InboxDatabase>(
     session: &mut Session<Db>,
     limit: &RateLimit,
-    requests: &[Queued],
+    requests: &[Queued<LimitRequest, LimitReply>],
     lease: Duration,
 ) -> sqlx::Result<Vec<LimitReply>> {
     let requests = || requests.iter().map(|(request, _)| request).enumerate();

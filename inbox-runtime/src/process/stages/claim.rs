@@ -60,7 +60,7 @@ pub(in crate::process) async fn claim<Db: InboxDatabase>(
 
 /// Waits while another message runs exclusively, or all sessions are in use. Nothing starts after the shutdown, or for
 /// a withdrawn group.
-async fn wait_for_permit<Db: InboxDatabase>(
+pub(super) async fn wait_for_permit<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
     group: &mut Group<'_, Db>,
 ) -> Result<(), Retry> {

@@ -4,6 +4,7 @@
 //!
 //! - `starts` counts attempts that may kill the process.
 //! - `leases` guards messages that came from the database, including reruns.
+//! - `probe` lets a new message run its steps without a trial claim.
 //! - `after_steps` continues a handler that has made external calls.
 
 pub(super) mod after_steps;
@@ -12,6 +13,7 @@ mod commit;
 mod fence;
 mod handle;
 mod leases;
+mod probe;
 mod skip;
 pub(super) mod starts;
 
@@ -19,4 +21,5 @@ pub(super) use claim::claim;
 pub(super) use commit::{commit, outcome_of_timeout};
 pub(super) use fence::{Fence, fence};
 pub(super) use handle::handle;
+pub(super) use probe::probe;
 pub(super) use skip::skip;

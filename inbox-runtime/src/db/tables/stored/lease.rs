@@ -100,10 +100,20 @@ pub(crate) struct LeasedRow {
     pub(crate) is_retry: bool,
     /// The number of earlier leases that expired. An attempt may have started under each.
     pub(crate) lost_leases: u32,
+    /// Whether the attempts table had a row for the message, perhaps from its time as an inline one.
+    has_attempts: bool,
     /// The time since the message was last parked, released or replayed, if it ever was.
     pub(crate) waited: Option<Duration>,
     /// The time since it was written, or since its last deliberate wait ended.
     pub(crate) age: Duration,
+}
+
+impl LeasedRow {
+    /// Returns `true` for a stored message that has neither failed nor been queued again.
+    pub(crate) fn is_untried(&self) -> bool {
+        matches!(&self.kind, RowKind::Stored(it) if it.rerun.is_none())
+            && !(self.is_retry || self.has_attempts)
+    }
 }
 
 /// A leased row with its message.
@@ -141,6 +151,7 @@ impl LeasedMessage {
                 lease: Lease { row: id, nonce },
                 is_retry,
                 lost_leases: row.integer(6)?,
+                has_attempts: row.optional_integer(10)?.is_some(),
                 waited: row.optional_age(7)?,
                 age: row.age(9)?,
             },
