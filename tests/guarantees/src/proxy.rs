@@ -22,10 +22,11 @@ const COMMIT: &[u8] = b"COMMIT\0";
 const COMMIT_AND_GO_ON: [&[u8]; 2] = [b"COMMIT; BEGIN", b"COMMIT AND CHAIN; "];
 const FENCE: &[u8] = b"EXECUTE inbox_fence";
 /// These appear only once a session has finished its setup and processes messages.
-const WORK: [&[u8]; 3] = [
+const WORK: [&[u8]; 4] = [
     b"EXECUTE inbox_claim",
     b"EXECUTE inbox_existing",
     b"EXECUTE inbox_lease",
+    b"EXECUTE inbox_write_steps",
 ];
 /// Appears when a session that has claimed returns to the pool, as it does after the trial claim at startup.
 const RELEASE: &[u8] = b"DEALLOCATE inbox_";

@@ -774,7 +774,8 @@ mod on_mysql {
             waiting.push((broker, running));
         }
         let claims = "SELECT COUNT(*) FROM information_schema.PROCESSLIST \
-                      WHERE DB = DATABASE() AND INFO LIKE 'INSERT INTO%inbox_processed_messages%'";
+                      WHERE DB = DATABASE() AND ID <> CONNECTION_ID() \
+                      AND INFO RLIKE '^(SET STATEMENT [^;]*)?INSERT INTO.*inbox_processed_messages'";
         eventually("three claims that wait", || async {
             sandbox.number(claims).await == 3
         })

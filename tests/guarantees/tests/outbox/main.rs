@@ -33,6 +33,8 @@ mod relay;
 #[cfg(feature = "servers")]
 mod resend;
 #[cfg(feature = "servers")]
+mod step_groups;
+#[cfg(feature = "servers")]
 mod step_results;
 #[cfg(feature = "servers")]
 mod steps;

@@ -439,7 +439,7 @@ async fn a_step_result_is_stored_even_if_the_connection_was_lost_during_the_call
         .await;
     card.until_called().await;
     let sessions =
-        "pg_stat_activity WHERE datname = current_database() AND query LIKE '%inbox_lease_step%'";
+        "pg_stat_activity WHERE datname = current_database() AND query LIKE '%inbox_write_steps%'";
     let end = format!("SELECT count(pg_terminate_backend(pid)) FROM {sessions} AND state = 'idle'");
     assert_eq!(producer.sandbox.number(&end).await, 1);
     drop(hold);

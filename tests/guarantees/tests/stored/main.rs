@@ -11,6 +11,8 @@ mod advancing;
 #[cfg(feature = "servers")]
 mod blocking;
 #[cfg(feature = "servers")]
+mod bulk;
+#[cfg(feature = "servers")]
 mod commands;
 #[cfg(feature = "servers")]
 mod consumers;
@@ -18,6 +20,8 @@ mod consumers;
 mod failing;
 #[cfg(feature = "servers")]
 mod fairness;
+#[cfg(feature = "servers")]
+mod first_claim;
 #[cfg(feature = "servers")]
 mod groups;
 #[cfg(feature = "servers")]

@@ -28,6 +28,7 @@ async fn seen_at_commit(
     handler: HandlerFn<Postgres>,
     expression: &str,
     messages: &[&str],
+    is_pooled: bool,
 ) -> Vec<String> {
     let watch = format!(
         "CREATE TABLE entries (id text, seen text); GRANT ALL ON entries TO PUBLIC;
@@ -40,12 +41,13 @@ async fn seen_at_commit(
     for (number, sql) in messages.iter().enumerate() {
         sandbox.publish(Envelope::json(sql).unwrap().id(format!("m-{number}")));
     }
-    let running = sandbox
-        .inbox()
-        .register(handler)
-        .concurrency(1)
-        .start()
-        .await;
+    let inbox = sandbox.inbox().register(handler).concurrency(1);
+    let inbox = if is_pooled {
+        inbox.behind_transaction_pooler()
+    } else {
+        inbox
+    };
+    let running = inbox.start().await;
     let seen = || sandbox.texts("SELECT seen FROM entries ORDER BY id");
     eventually("every message is booked", || async {
         seen().await.len() == messages.len()
@@ -58,17 +60,27 @@ async fn seen_at_commit(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deferred_trigger_sees_the_role_and_settings_of_its_handler() {
     // A stored message is marked as done just before COMMIT, which the handler's role may not do.
-    for handler in [book::handler(), book_stored::handler()] {
+    let handlers = |is_pooled| {
+        [
+            (book::handler(), is_pooled),
+            (book_stored::handler(), is_pooled),
+        ]
+    };
+    for (handler, is_pooled) in [false, true].into_iter().flat_map(handlers) {
         let sandbox = Postgres::fresh(5).await;
         let role = sandbox.role().await;
         let settings = "concat(current_setting('role'), ' ', current_setting('enable_seqscan'))";
         let messages = [
             &format!("SET LOCAL ROLE {role}; SET LOCAL enable_seqscan = off"),
-            &format!("SET ROLE {role}"),
+            // Behind a pooler, no client may change the session.
+            &format!(
+                "SET {} ROLE {role}",
+                if is_pooled { "LOCAL" } else { "SESSION" }
+            ),
             "SELECT",
         ];
         assert_eq!(
-            seen_at_commit(&sandbox, handler, settings, &messages).await,
+            seen_at_commit(&sandbox, handler, settings, &messages, is_pooled).await,
             [&format!("{role} off"), &format!("{role} on"), "none on"]
         );
     }
@@ -76,17 +88,19 @@ async fn a_deferred_trigger_sees_the_role_and_settings_of_its_handler() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_can_raise_the_durability_of_its_own_commit() {
-    let mut sandbox = Postgres::fresh(3).await;
-    sandbox.set("synchronous_commit", "remote_write").await;
-    let level = "current_setting('synchronous_commit')";
-    let messages = [
-        "SET LOCAL synchronous_commit = on",
-        "SET synchronous_commit = remote_apply",
-        "SELECT",
-        "SET LOCAL synchronous_commit = local",
-    ];
-    assert_eq!(
-        seen_at_commit(&sandbox, book::handler(), level, &messages).await,
-        ["on", "remote_apply", "remote_write", "remote_write"]
-    );
+    for is_pooled in [false, true] {
+        let mut sandbox = Postgres::fresh(3).await;
+        sandbox.set("synchronous_commit", "remote_write").await;
+        let level = "current_setting('synchronous_commit')";
+        let messages = [
+            "SET LOCAL synchronous_commit = on",
+            "SET synchronous_commit = remote_apply",
+            "SELECT",
+            "SET LOCAL synchronous_commit = local",
+        ];
+        assert_eq!(
+            seen_at_commit(&sandbox, book::handler(), level, &messages, is_pooled).await,
+            ["on", "remote_apply", "remote_write", "remote_write"]
+        );
+    }
 }

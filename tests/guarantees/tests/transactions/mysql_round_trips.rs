@@ -92,15 +92,28 @@ fn sizes(requests: &[String], texts: &[&str]) -> Vec<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_under_backlog_costs_one_round_trip_and_eight_statements() {
+async fn a_message_under_backlog_costs_one_round_trip_and_six_statements() {
     let (sandbox, ids) = (MySql::fresh(2).await, ids(MESSAGES));
     // The duplicate fails the claim that follows a commit, which must still count.
     let requests = requests(&sandbox, charge::handler(), &[&ids, &ids[..1]].concat()).await;
 
-    let sizes = sizes(&requests, &["XA COMMIT", CLAIM]);
+    let sizes = sizes(&requests, &["XA COMMIT", "XA START"]);
     // The first message may finish before the others have arrived.
     assert!(sizes.len() >= MESSAGES - 2, "{requests:?}");
-    assert!(sizes.iter().all(|size| *size == 8), "{sizes:?}");
+    // MySQL needs a statement that ends the claim's timeouts, and cannot prepare any.
+    let is_mariadb = sandbox.is_mariadb().await;
+    assert!(
+        sizes
+            .iter()
+            .all(|size| *size == 7 - usize::from(is_mariadb)),
+        "{sizes:?}"
+    );
+    let count = |text| requests.concat().matches(text).count();
+    assert_eq!(count(CLAIM) < MESSAGES / 2, is_mariadb);
+    assert_eq!(
+        count("FOR PREPARE "),
+        count("DEALLOCATE PREPARE ") - count("DEALLOCATE PREPARE inbox_probe")
+    );
     sandbox.assert_stored_exactly(ids).await;
     assert_eq!(sandbox.count("inbox_attempts").await, 0);
 }
@@ -112,7 +125,10 @@ async fn a_duplicate_under_backlog_costs_one_round_trip() {
     // The last message is new, so its claim must hold after the rollback in its round trip.
     let requests = requests(&sandbox, charge::handler(), &ids).await;
 
-    let sizes = sizes(&requests, &["LOCK IN SHARE MODE", "XA ROLLBACK", CLAIM]);
+    let sizes = sizes(
+        &requests,
+        &["LOCK IN SHARE MODE", "XA ROLLBACK", "XA START"],
+    );
     assert!(sizes.len() >= MESSAGES - 2, "{requests:?}");
     sandbox.assert_stored_exactly(ids).await;
     assert_eq!(sandbox.count("inbox_dead_letters").await, 0);
@@ -148,16 +164,51 @@ async fn a_step_is_leased_in_one_round_trip_and_its_result_is_never_in_a_stateme
     let (sandbox, ids) = (MySql::fresh(2).await, ids(MESSAGES));
     let requests = requests(&sandbox, call_and_charge::handler(), &ids).await;
 
-    let leases = sizes(&requests, &["XA START", "inbox_steps", "XA COMMIT"]);
-    assert_eq!(leases, [8; MESSAGES]);
-    // MariaDB stores a result without a round trip that only begins a transaction.
-    let is_mariadb = sandbox.number("SELECT VERSION() LIKE '%MariaDB%'").await == 1;
-    let begins = sizes(&requests, &["XA START"]);
-    let bare = begins.iter().filter(|size| **size == 2).count();
-    assert_eq!(bare < MESSAGES, is_mariadb, "{requests:?}");
+    let transactions = sizes(&requests, &["XA START"]).len();
+    if sandbox.is_mariadb().await {
+        // The probe, the lease and the result each commit by themselves.
+        assert!(transactions < MESSAGES + 10, "{requests:?}");
+    } else {
+        let leases = sizes(&requests, &["XA START", "leased_by", "XA COMMIT"]);
+        assert_eq!(leases, [8; MESSAGES]);
+        assert!(transactions < 4 * MESSAGES + 10, "{requests:?}");
+    }
     assert_eq!(sizes(&requests, &["marker"]).len(), MESSAGES);
     assert!(sizes(&requests, &["marker", "inbox_steps"]).is_empty());
     let stored = sandbox.count("inbox_steps WHERE result IS NOT NULL").await;
     assert_eq!(stored, i64::try_from(MESSAGES).unwrap());
     sandbox.assert_stored_exactly(ids).await;
+}
+
+/// Bills the lock timeout that its statements have.
+#[inbox_handler(consumer = "billing")]
+async fn note_wait(
+    mut order: OrderPlaced,
+    tx: &mut Tx<MySql>,
+    id: MessageId,
+) -> Result<(), HandlerError> {
+    order.amount = sqlx::query_scalar(LOCK_WAIT).fetch_one(&mut *tx).await?;
+    charge(order, tx, id).await
+}
+
+const LOCK_WAIT: &str = "SELECT CAST(@@innodb_lock_wait_timeout AS SIGNED)";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prepared_claim_keeps_any_id_apart_and_leaves_the_handler_its_lock_timeout() {
+    let sandbox = MySql::fresh(2).await;
+    let odd = ["$1", "?", "'", "`", "é", "É", "e", "🧾"];
+    let ids = Vec::from_iter(
+        ids(MESSAGES / 2)
+            .into_iter()
+            .chain(odd.map(|it| format!("m-{it}"))),
+    );
+    requests(&sandbox, note_wait::handler(), &[&ids[..], &ids].concat()).await;
+
+    let count = i64::try_from(ids.len()).unwrap();
+    assert_eq!(
+        sandbox.balance("acc-1").await,
+        count * sandbox.number(LOCK_WAIT).await
+    );
+    assert_eq!(sandbox.claims_total().await, count);
+    assert_eq!(sandbox.count("inbox_dead_letters").await, 0);
 }

@@ -1,15 +1,16 @@
-//! The relay needs a second connection. It must not hold up a pooler that pauses, nor starve behind a slow one.
+//! Neither busy workers nor the relay, which needs a second connection, may hold up a pooler that pauses. The relay must
+//! not starve behind a slow one either.
 
 use std::time::Duration;
 
 use inbox_guarantees::{
-    BuilderExt as _, EventLog, Running, Sandbox, TestDatabase as _, eventually,
+    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase as _, eventually, order,
 };
-use inbox_runtime::Inbox;
 use inbox_runtime::brokers::memory::MemoryBroker;
 use inbox_runtime::outbox::Publish as _;
 use inbox_runtime::testing::TimeLimit;
-use sqlx::postgres::PgPoolOptions;
+use inbox_runtime::{Inbox, MessageId, State, Tx, inbox_handler};
+use sqlx::postgres::{PgPoolOptions, PgRow};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Executor as _, PgConnection, Postgres, Row as _};
 
 use crate::pooler::through_pooler;
@@ -68,12 +69,7 @@ impl Relay {
     async fn pause_and_resume(&self, neighbor: PgConnection) {
         let options = self.sandbox.pool.connect_options();
         let database = options.get_database().unwrap();
-        let console = async |command: String| {
-            let options = through_pooler(&self.sandbox).database("pgbouncer");
-            let mut conn = options.connect().await.unwrap();
-            let rows = conn.fetch_all(sqlx::raw_sql(AssertSqlSafe(command)));
-            rows.await.unwrap()
-        };
+        let console = |command| console(&self.sandbox, command);
         let yielding = async {
             eventually("the pause has begun", || async {
                 let databases = console("SHOW DATABASES".to_owned()).await;
@@ -106,6 +102,13 @@ impl Relay {
         self.running.stop().await;
         assert_eq!(self.next.queue_state("charges").ready, 1);
     }
+}
+
+async fn console(sandbox: &Sandbox<Postgres>, command: String) -> Vec<PgRow> {
+    let options = through_pooler(sandbox).database("pgbouncer");
+    let mut conn = options.connect().await.unwrap();
+    let rows = conn.fetch_all(sqlx::raw_sql(AssertSqlSafe(command)));
+    rows.await.unwrap()
 }
 
 async fn roll_back(mut conn: PgConnection) {
@@ -157,4 +160,64 @@ async fn the_relay_sends_through_a_pooler_that_always_takes_longer_than_its_firs
     relay.assert_no_alerts();
     roll_back(neighbor).await;
     relay.stop_once_sent().await;
+}
+
+/// Publishes another message for each one that it bills, so that the backlog never ends.
+#[inbox_handler(consumer = "billing")]
+async fn endless(
+    placed: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    State(broker): State<MemoryBroker>,
+) -> sqlx::Result<()> {
+    broker.publish("orders", order(&format!("m-{}", fastrand::u64(..))));
+    Postgres::bill(tx, &placed, id.as_str()).await
+}
+
+/// There are twice as many workers as server sessions. Without hooks or waiting tasks, only time ends their chains.
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_workers_leave_a_server_session_to_other_clients_and_to_a_pause() {
+    let sandbox = Postgres::fresh(2).await;
+    (0..64).for_each(|n| sandbox.publish(order(&format!("m-{n}"))));
+    let pool = PgPoolOptions::new().connect_lazy_with(through_pooler(&sandbox));
+    let inbox = sandbox
+        .inbox_on(pool)
+        .register(endless::handler())
+        .state(sandbox.broker.clone());
+    let running = inbox
+        .behind_transaction_pooler()
+        .concurrency(4)
+        .start()
+        .await;
+    let until_billed = async |more| {
+        let wanted = sandbox.ledger_total().await + more;
+        eventually("messages are billed", || async {
+            sandbox.ledger_total().await >= wanted
+        })
+        .await;
+    };
+    until_billed(100).await;
+
+    let options = sandbox.pool.connect_options();
+    let database = options.get_database().unwrap();
+    let served = async {
+        let mut neighbor = through_pooler(&sandbox).connect().await.unwrap();
+        for _ in 0..10 {
+            neighbor.execute(sqlx::raw_sql("SELECT")).await.unwrap();
+        }
+        console(&sandbox, format!("PAUSE {database}")).await;
+    };
+    let served = TimeLimit::new(Duration::from_secs(30))
+        .wait_for(served)
+        .await;
+    console(&sandbox, format!("RESUME {database}")).await;
+    until_billed(100).await;
+    running.stop().await;
+
+    assert!(
+        served.is_some(),
+        "the workers have kept their server sessions"
+    );
+    assert_eq!(sandbox.claims_total().await, sandbox.ledger_total().await);
+    sandbox.assert_balanced().await;
 }

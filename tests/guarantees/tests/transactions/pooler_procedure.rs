@@ -134,7 +134,7 @@ async fn one_that_was_changed_or_belongs_to_another_role_is_not_called() {
     let role = sandbox.role().await;
     let give_away =
         format!("GRANT CREATE ON SCHEMA public TO {role}; ALTER PROCEDURE {{}} OWNER TO {role}");
-    let empty = "CREATE OR REPLACE PROCEDURE {} (text, text, text, text, bytea, bigint, text, \
+    let empty = "CREATE OR REPLACE PROCEDURE {} (text, text, text, text, bytea, bigint, text, text, text, text, text, \
         INOUT claimed_in xid8 = NULL, INOUT has_letter boolean = NULL, INOUT timeout text = NULL, \
         INOUT checks text = NULL) LANGUAGE plpgsql AS 'BEGIN END'";
     let changes = [
@@ -209,8 +209,8 @@ async fn losing_the_privilege_to_call_it_under_a_running_inbox_costs_nothing() {
 async fn a_service_starts_if_the_server_refuses_to_create_it() {
     let sandbox = Postgres::fresh(2).await;
     let take_its_name = "DROP PROCEDURE {}; \
-        CREATE FUNCTION {} (text, text, text, text, bytea, bigint, text, xid8, boolean, text, text) RETURNS int \
-        LANGUAGE sql AS 'SELECT 1'";
+        CREATE FUNCTION {} (text, text, text, text, bytea, bigint, text, text, text, text, text, xid8, boolean, text, \
+        text) RETURNS int LANGUAGE sql AS 'SELECT 1'";
     alter(&sandbox, take_its_name).await;
 
     let warnings = migrate_tables(&sandbox.pool, &Tables::default()).await;
@@ -220,4 +220,23 @@ async fn a_service_starts_if_the_server_refuses_to_create_it() {
     sandbox.deliver(order("m-1")).await;
     running.stop().await;
     assert_eq!(sandbox.ledger().await, ["m-1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn its_loss_between_chained_transactions_costs_nothing() {
+    let sandbox = Postgres::fresh(2).await;
+    let drop = "CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF new.msg_id = 'm-20' THEN DROP PROCEDURE {}; END IF; RETURN new; END $$;
+        CREATE TRIGGER lose BEFORE INSERT ON ledger FOR EACH ROW EXECUTE FUNCTION lose()";
+    alter(&sandbox, drop).await;
+    let ids = Vec::from_iter((0..40).map(|n| format!("m-{n}")));
+    ids.iter().for_each(|id| sandbox.publish(order(id)));
+    let running = pooled(&sandbox).concurrency(1).start().await;
+    sandbox.until_acked().await;
+    assert_eq!(running.monitor().health().alerts, []);
+    assert_eq!(running.monitor().total().infrastructure, 0);
+    running.stop().await;
+
+    assert_eq!(sandbox.count(PROCEDURES).await, 0);
+    sandbox.assert_stored_exactly(ids).await;
 }

@@ -12,7 +12,7 @@ use inbox_guarantees::{
 use inbox_runtime::brokers::memory::LostAck;
 use inbox_runtime::config::Retention;
 use inbox_runtime::handler::HandlerFn;
-use inbox_runtime::{HandlerError, MessageId, State, Steps, Tx, inbox_handler};
+use inbox_runtime::{HandlerError, InboxBuilder, MessageId, State, Steps, Tx, inbox_handler};
 use sqlx::Postgres;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::sync::Semaphore;
@@ -35,6 +35,17 @@ async fn charge(
     Ok(())
 }
 
+/// Starts a recording proxy to a sandbox, and returns the options that lead through it.
+async fn tap(sandbox: &Sandbox<Postgres>) -> (RoundTrips, PgConnectOptions, Tap) {
+    let direct: PgConnectOptions = sandbox.url.parse().unwrap();
+    let server: SocketAddr = format!("{}:{}", direct.get_host(), direct.get_port())
+        .parse()
+        .unwrap();
+    let trips = RoundTrips::default();
+    let tap = trips.tap(server).await;
+    (trips, direct.port(tap.address().port()), tap)
+}
+
 /// One worker behind a proxy, warmed up so that all statements are prepared.
 struct TappedWorker {
     sandbox: Sandbox<Postgres>,
@@ -55,15 +66,10 @@ impl TappedWorker {
 
     async fn running(handler: HandlerFn<Postgres>) -> Self {
         let sandbox = Postgres::fresh(2).await;
-        let direct: PgConnectOptions = sandbox.url.parse().unwrap();
-        let server: SocketAddr = format!("{}:{}", direct.get_host(), direct.get_port())
-            .parse()
-            .unwrap();
-        let trips = RoundTrips::default();
-        let tap = trips.tap(server).await;
+        let (trips, tapped, tap) = tap(&sandbox).await;
         let pool = PgPoolOptions::new()
             .max_connections(2)
-            .connect_lazy_with(direct.port(tap.address().port()));
+            .connect_lazy_with(tapped);
         let gate = Gate(Arc::new(Semaphore::new(0)));
         let inbox = sandbox
             .inbox_on(pool)
@@ -361,24 +367,84 @@ async fn with_step(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_is_leased_in_one_round_trip_and_its_result_is_a_parameter() {
+    /// BEGIN, a planner setting, the lookup and COMMIT.
+    const PROBE: usize = 4;
+    /// BEGIN, the upsert and COMMIT.
+    const LEASE: usize = 3;
     /// The claim, and the history with its four planner settings.
     const FULL_CLAIM: usize = CLAIM + 5;
-    const ROLLBACK: usize = 1;
-    /// BEGIN, its timeout, the check for a read-only database, the upsert and COMMIT.
-    const STEP: usize = 5;
 
     let worker = TappedWorker::running(with_step::handler()).await;
     worker.publish(["m-1"]);
     let trips = worker.asked().await;
-    let expected = [
-        FULL_CLAIM, ROLLBACK, STEP, 3, 1, 1, FULL_CLAIM, OWN, OWN, COMMIT,
-    ];
+    let expected = [PROBE, LEASE, 1, 1, 1, FULL_CLAIM, OWN, OWN, COMMIT];
     assert_eq!(statements(&trips), expected, "{}", listed(&trips));
     for secret in ["hunter2", "68756e74657232"] {
         assert!(!trips.iter().any(|trip| trip.says(secret)), "{trips:?}");
     }
     assert_eq!(worker.sandbox.balance("acc-1").await, 14);
     worker.end(2).await;
+}
+
+#[inbox_handler(consumer = "billing", mode = "stored")]
+async fn stored(order: OrderPlaced, tx: &mut Tx<Postgres>, id: MessageId) -> sqlx::Result<()> {
+    Postgres::bill(tx, &order, id.as_str()).await
+}
+
+/// Processes a backlog, and returns the sizes of the round trips that run a `fence`, COMMIT and the next `claim`.
+async fn chained_commits(
+    configure: impl FnOnce(InboxBuilder<Postgres>) -> InboxBuilder<Postgres>,
+    [fence, claim]: [&str; 2],
+) -> Vec<usize> {
+    let sandbox = Postgres::fresh(2).await;
+    let (trips, direct, _tap) = tap(&sandbox).await;
+    ids(100).iter().for_each(|id| sandbox.publish(order(id)));
+    let inbox = sandbox.inbox_on(PgPoolOptions::new().connect_lazy_with(direct));
+    let running = configure(inbox).concurrency(1).start().await;
+    sandbox.until_count(100, "ledger").await;
+    running.stop().await;
+    sandbox.assert_stored_exactly(ids(100)).await;
+    let is_chained =
+        |trip: &RoundTrip| trip.says(fence) && trip.says(claim) && !trip.says("PREPARE");
+    let size = |trip: RoundTrip| trip.statements - usize::from(trip.says("COMMIT; BEGIN"));
+    trips
+        .take()
+        .into_iter()
+        .filter(is_chained)
+        .map(size)
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_message_under_backlog_costs_one_round_trip_and_four_statements() {
+    let parts = ["EXECUTE inbox_done_", "EXECUTE inbox_claim_"];
+    let sizes = chained_commits(|inbox| inbox.register(stored::handler()), parts).await;
+    assert!(
+        !sizes.is_empty() && sizes.iter().all(|it| *it == 4),
+        "{sizes:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn behind_a_pooler_a_message_under_backlog_costs_one_round_trip_and_three_statements() {
+    let configure = |inbox: InboxBuilder<Postgres>| {
+        let inbox = inbox.state(Gate(Arc::new(Semaphore::new(0))));
+        inbox
+            .register(charge::handler())
+            .behind_transaction_pooler()
+    };
+    let sizes = chained_commits(configure, ["WHERE 0 = num_nulls", "'billing'"]).await;
+    let version = "SELECT current_setting('server_version_num')::bigint";
+    // PostgreSQL 13 cannot use the procedure, and so gets five settings as statements.
+    let expected = if Postgres::fresh(1).await.number(version).await < 140_000 {
+        8
+    } else {
+        3
+    };
+    assert!(
+        !sizes.is_empty() && sizes.iter().all(|it| *it == expected),
+        "{sizes:?}"
+    );
 }
 
 mod slow {

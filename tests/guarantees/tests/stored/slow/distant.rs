@@ -48,24 +48,41 @@ async fn a_rerun_takes_no_round_trip_for_each_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_lettering_a_backlog_takes_few_round_trips_for_each_row() {
-    let (fleet, ids) = (Fleet::<Postgres>::new().await, ids(50, 2));
+async fn dead_lettering_and_discarding_a_backlog_take_no_round_trip_for_each_row() {
+    let (fleet, ids) = (Fleet::<Postgres>::new().await, ids(200, 2));
     fleet.store(ORDERED, &ids).await;
 
     let (trips, pool, _tap) = tapped(&fleet).await;
     let admin = Admin::open(pool, &Tables::default()).await.unwrap();
-    let messages = admin.as_operator("ada").messages();
+    let admin = admin.as_operator("ada");
+    let messages = admin.messages();
     let before = trips.seen().len();
     let billing = Filter::new().consumer("billing");
     // A batch ends by time, so their number depends on the machine.
     let mut batches = 0;
     let canceling = messages.dead_letter_all(&billing, |_| batches += 1);
-    assert_eq!(canceling.await.unwrap(), 100);
+    assert_eq!(canceling.await.unwrap(), 400);
     let taken = trips.seen().len() - before;
     assert!(
-        batches < ids.len() && taken < 11 * ids.len() + 25 * batches,
+        batches < 10 && taken < 65 * batches,
         "{taken} round trips in {batches} batches"
     );
-    assert_eq!(fleet.sandbox.dead_letters().await, ["canceled"; 100]);
-    fleet.until_rows(100, "status = 'dead'").await;
+    assert_eq!(fleet.sandbox.dead_letters().await, ["canceled"; 400]);
+    fleet.until_rows(400, "status = 'dead'").await;
+
+    let _ = trips.take();
+    let letters = admin.dead_letters();
+    assert_eq!(
+        letters.discard_all(&billing, drop).await.unwrap().changed,
+        400
+    );
+    // The size of a group depends on the machine too.
+    let trips = trips.take();
+    let groups = trips.iter().filter(|trip| trip.says("COMMIT")).count();
+    assert!(
+        trips.len() < 25 * groups,
+        "{} round trips in {groups} groups",
+        trips.len()
+    );
+    assert_eq!(fleet.rows("TRUE").await, 0);
 }
