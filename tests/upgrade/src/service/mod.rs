@@ -73,9 +73,15 @@ pub(crate) async fn replay(site: &Site) -> Result {
     let report = with_pool!(Database::connect(site).await?, |pool| {
         let admin = Admin::open(pool, &Tables::default()).await?;
         let letters = admin.as_operator("upgrade").dead_letters();
-        letters.replay_all(&all, |_| ()).await?
+        let report = letters.replay_all(&all, |_| ()).await?;
+        // Commit 37b482a0 lets later messages pass an inline dead letter, so replaying that can need force.
+        if !report.errors.is_empty() {
+            let passed = Filter::new().consumer("inline_ordered");
+            letters.force_replay_all(&passed, |_| ()).await?;
+        }
+        report
     });
-    // These stay open, for the next replay or the audit.
+    // The others stay open, for the next replay or the audit.
     for (id, error) in report.errors {
         eprintln!("dead letter {id} was not replayed: {error}");
     }
