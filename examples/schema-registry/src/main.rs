@@ -1,6 +1,8 @@
 //! Reads and writes Avro and protobuf on Kafka, with Confluent's schema registry. See `README.md`.
 
-mod decimals;
+mod avro;
+mod framing;
+mod json;
 mod read;
 mod write;
 

@@ -130,6 +130,74 @@ async fn each_type_reaches_its_handler_once_and_is_answered_with_a_schema_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn references_unions_a_nan_and_an_id_in_a_header_are_read() {
+    let shop = Shop::new().await;
+    let record_of = |name, fields: &[(&str, &str)]| {
+        let fields = fields
+            .iter()
+            .map(|(name, kind)| json!({ "name": name, "type": kind }));
+        json!({ "type": "record", "name": name, "fields": Vec::from_iter(fields) })
+    };
+    let [proto, plain, rich, union] = shop.registry.with(|it| {
+        let address = it.add_with(&record_of("common.Address", &[("city", "string")]), &[]);
+        let party = record_of("common.Party", &[("address", "common.Address")]);
+        let party = it.add_with(&party, &[("common.Address", address)]);
+        let fields = [
+            ("payment", "string"),
+            ("amount", "string"),
+            ("payer", "common.Party"),
+            ("score", "double"),
+        ];
+        let rich = it.add_with(&record_of("shop.Fee", &fields), &[("common.Party", party)]);
+        let waiver = it.add_with(
+            &record_of("shop.Waiver", &[("of", "common.Party")]),
+            &[("common.Party", party)],
+        );
+        let union = it.add_with(
+            &json!(["shop.Waiver", "shop.Fee"]),
+            &[("shop.Waiver", waiver), ("shop.Fee", rich)],
+        );
+        [
+            it.add("PROTOBUF", PAYMENTS),
+            it.add("AVRO", FEE),
+            rich,
+            union,
+        ]
+    });
+    let guid = |id: u8, rest: &[u8]| [&[1; 16], &[id][..], rest].concat();
+    let fee = |amount: u8| {
+        [
+            &b"\x04p1\x02"[..],
+            &[amount],
+            b"\x02X",
+            &f64::NAN.to_le_bytes(),
+        ]
+        .concat()
+    };
+    let replica = shop.replica().await;
+    for fee in [
+        record("1", framed(rich, &[&fee(b'1')])),
+        record("2", framed(union, &[&[2], &fee(b'2')])),
+        record("3", framed(union, &[b"\x00\x02X"])),
+        record("4", FEE_FIELDS.to_vec()).header("__value_schema_id", guid(plain, &[])),
+    ] {
+        shop.fees.publish(fee).await;
+    }
+    shop.sandbox.until_count(3, "bookings").await;
+    let refund = record("5", FIELDS.to_vec()).header("__value_schema_id", guid(proto, REFUNDED));
+    shop.payments.publish(refund).await;
+    shop.sandbox.until_count(4, "bookings").await;
+    replica.stop().await;
+
+    assert_eq!(shop.amounts().await, ["-1", "-2", "-12.34", "-0.30"]);
+    let texts = shop.sandbox.dead_letter_texts().await;
+    assert!(
+        matches!(&*texts, [text] if text.contains("shop.Waiver")),
+        "{texts:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unknown_schema_is_a_dead_letter_that_can_be_replayed() {
     let shop = Shop::new().await;
     let replica = shop.replica().await;
@@ -216,8 +284,10 @@ fn decimals_keep_their_scale_wherever_they_are() {
             Value::Map([("vat".into(), money(&[0]))].into()),
         ),
     ]);
+    let schema = apache_avro::Schema::parse(&schema).unwrap();
+    let names = apache_avro::schema::ResolvedSchema::new(&schema).unwrap();
     assert_eq!(
-        decimals::to_json(bill, &Schema::parse(&schema).unwrap()).unwrap(),
+        json::to_json(bill, &schema, names.get_names()).unwrap(),
         json!({ "tip": { "n": "1.234" }, "items": [{ "n": "-0.001" }], "taxes": { "vat": { "n": "0.000" } } })
     );
 }

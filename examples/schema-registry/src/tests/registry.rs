@@ -1,4 +1,4 @@
-//! A schema registry on loopback, with the two requests of Confluent's REST API that the example makes.
+//! A schema registry on loopback, with the requests of Confluent's REST API that the example makes.
 
 use std::sync::{Arc, Mutex};
 
@@ -30,6 +30,8 @@ impl Registry {
         let contents = Shared::default();
         let routes = Router::new()
             .route("/schemas/ids/{id}", get(find))
+            .route("/schemas/guids/{guid}", get(find_by_guid))
+            .route("/subjects/{subject}/versions/1", get(find))
             .route("/subjects/{subject}/versions", post(register))
             .with_state(Arc::clone(&contents));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -54,6 +56,17 @@ impl Contents {
         u8::try_from(position.unwrap() + 1).unwrap()
     }
 
+    /// Adds an Avro schema that refers to the named types in other schemas. The subject of each is its id.
+    pub(super) fn add_with(&mut self, schema: &Value, references: &[(&str, u8)]) -> u8 {
+        let id = self.add("AVRO", &schema.to_string());
+        let references = references.iter();
+        let references = references
+            .map(|(name, id)| json!({ "name": name, "subject": id.to_string(), "version": 1 }));
+        let added = &mut self.schemas[usize::from(id) - 1];
+        (added["references"], added["id"]) = (references.collect(), id.into());
+        id
+    }
+
     fn admit(&mut self) -> Result<(), (StatusCode, String)> {
         self.requests += 1;
         match self.failure {
@@ -76,6 +89,15 @@ async fn find(
     contents.admit()?;
     let schema = contents.schemas.get(id - 1).map(Value::to_string);
     schema.ok_or_else(|| error(StatusCode::NOT_FOUND, 40403))
+}
+
+/// The last byte of a schema's GUID is its id.
+async fn find_by_guid(
+    contents: State<Shared>,
+    Path(guid): Path<String>,
+) -> Result<String, (StatusCode, String)> {
+    let id = uuid::Uuid::parse_str(&guid).unwrap().as_bytes()[15];
+    find(contents, Path(id.into())).await
 }
 
 async fn register(
