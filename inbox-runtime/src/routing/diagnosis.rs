@@ -123,9 +123,28 @@ fn is_unlabeled_event(envelope: &Envelope) -> bool {
         && attributes.iter().all(|it| envelope.text_at(it).is_some())
 }
 
+/// Describes a payload that was meant to be JSON, but cannot be one event. That is the likelier cause of a missing id.
+fn odd_shape(envelope: &Envelope) -> Option<String> {
+    let body = envelope.body().ok()?;
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+    let first = body
+        .trim_ascii_start()
+        .first()
+        .filter(|it| b"[{".contains(it))?;
+    match serde_json::from_slice::<serde::de::IgnoredAny>(body) {
+        Err(error) => Some(format!("; the payload is not valid JSON ({error}), so correct the producer")),
+        Ok(_) => (*first == b'[').then(|| {
+            "; the payload is an array, but a message has only one id; publish each event as its own message, or set \
+             an id for the whole array in the producer"
+                .to_owned()
+        }),
+    }
+}
+
 /// Adds the setting that fixes a problem. The texts of the others already have it.
 fn with_remedy(problem: &Invalid, envelope: &Envelope) -> String {
     let remedy = match problem {
+        Invalid::NoId(IdProblem::Missing { .. }) if let Some(shape) = odd_shape(envelope) => shape,
         Invalid::NoId(IdProblem::Missing { .. }) => format!(
             "; set one in the producer, or locate it with `SourceConfig::new(source).id(place)` or the handler's `id` \
              option; if the producer sends none, {}",

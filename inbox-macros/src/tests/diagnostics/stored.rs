@@ -3,6 +3,26 @@
 use crate::tests::support::{assert_further_options, assert_values};
 
 #[test]
+fn a_rate_limit_and_a_schedule_are_sent_to_the_builder() {
+    let help = "declare the limit with the builder's `.rate_limit(name, rate)`, and make the call in \
+                `steps.limited(name).run(..)`";
+    assert_values(
+        r#"$ = "10/s""#,
+        &["rate_limit", "throttle"],
+        "unknown option `$`",
+        help,
+    );
+    let help = "add the schedule as a source with the builder's `.source(source, Cron::new(name, expression))`, and \
+                name that source in `from`";
+    assert_values(
+        r#"$ = "@daily""#,
+        &["cron", "schedule"],
+        "unknown option `$`",
+        help,
+    );
+}
+
+#[test]
 fn a_hook_in_the_attribute_is_sent_to_the_handler() {
     let help = "to run a function for a dead letter, register `name::handler().dead_letter_hook(..)`; \
                 `after_dead_letter` only sets whether its ordering key is blocked";

@@ -12,8 +12,9 @@ use crate::wording::place;
 pub(super) fn check<Db: InboxDatabase>(config: &Config<Db>, problems: &mut Vec<String>) {
     for (name, source) in config.all_sources().filter(|(_, source)| source.is_local) {
         for (method, remedy) in source_methods(source) {
+            let arguments = if method == "without_tenant" { "" } else { ".." };
             problems.push(format!(
-                "source `{name}` is local, so its messages arrive as they were published; remove `.{method}(..)`, and \
+                "source `{name}` is local, so its messages arrive as they were published; remove `.{method}({arguments})`, and \
                  {remedy}"
             ));
         }
@@ -74,9 +75,14 @@ fn source_methods(source: &SourceConfig) -> impl Iterator<Item = (&'static str, 
             "publish with an `.id(..)` that no other source has",
         ),
         (
-            source.tenant.is_some(),
+            matches!(source.tenant, Some(Some(_))),
             "tenant",
             "publish with `.tenant(..)`",
+        ),
+        (
+            matches!(source.tenant, Some(None)),
+            "without_tenant",
+            "publish with `.tenant(..)` wherever there is no tenant to inherit",
         ),
         (
             format.message_type.is_some(),
