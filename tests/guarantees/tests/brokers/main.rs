@@ -29,6 +29,7 @@ mod support;
 mod surroundings;
 mod timeout_recipe;
 mod unconfirmed_acks;
+mod webhook_timeout_recipe;
 mod webhooks;
 
 mod slow {

@@ -9,6 +9,7 @@ use inbox_runtime::{
     BoxError, Envelope, HandlerError, MessageId, Place, SourceConfig, Tx, inbox_handler,
 };
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use sqlx::Sqlite;
 
 // From ../reference/recipes.md:
@@ -61,10 +62,17 @@ fn debezium_outbox(source: SourceConfig) -> SourceConfig {
 
 #[rustfmt::skip]
 fn debezium_changes(source: SourceConfig, schemas_enable: bool) -> SourceConfig {
-    let event = if schemas_enable { "payload:/payload" } else { "payload:" };
-    let table = format!("{event}/source/schema|{event}/source/table");
+    let at = if schemas_enable { "/payload" } else { "" };
+    let table = format!("payload:{at}/source/schema|payload:{at}/source/table");
+    let id = |position| format!("({table}|key|payload:{at}/source/{position}|payload:{at}/op|header:row)");
     source
-        .id(format!("({table}|key|{event}/source/lsn|{event}/op)"))
+        .transform(move |envelope| async move {
+            let json: Value = serde_json::from_slice(&envelope.payload).map_err(HandlerError::reject)?;
+            let row = ["before", "after"].map(|part| json.pointer(&format!("{at}/{part}")));
+            let hash = Sha256::digest(json!(row).to_string());
+            Ok(envelope.header("row", hex::encode(&hash[..16])))
+        })
+        .id([id("lsn"), id("ts_ms")])
         .message_type(format!("({table})"))
         .retries_vary(true)
 }
@@ -373,6 +381,26 @@ async fn every_debezium_change_takes_effect_once_even_if_it_shares_its_position(
         let applied = balance_after_retries(recipe, &sent, &retries).await;
         assert_eq!(applied, changes.len() as i64);
     }
+}
+
+#[tokio::test]
+async fn every_row_of_a_debezium_snapshot_takes_effect_without_a_position_or_a_unique_key() {
+    let row = |lsn: Option<i64>, read_at: i64, card: i64, sent_at| {
+        let sent = change_event(("accounts", 1, "r", 0), sent_at, false);
+        let mut event: Value = serde_json::from_slice(&sent.payload).unwrap();
+        (event["source"]["lsn"], event["source"]["ts_ms"]) = (lsn.into(), read_at.into());
+        event["after"]["card"] = card.into();
+        Envelope::new(event.to_string()).key(sent.key.unwrap())
+    };
+    // The first snapshot and two incremental ones, each of three rows that share their key.
+    let snapshots = [(Some(100), 1), (None, 2), (None, 3)];
+    let [sent, retries] = [10, 20].map(|sent_at| {
+        let rows =
+            snapshots.map(|(lsn, read_at)| [1, 2, 3].map(|card| row(lsn, read_at, card, sent_at)));
+        rows.concat()
+    });
+    let recipe = |source| debezium_changes(source, false);
+    assert_eq!(balance_after_retries(recipe, &sent, &retries).await, 9);
 }
 
 #[tokio::test]
