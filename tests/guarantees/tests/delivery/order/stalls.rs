@@ -42,7 +42,8 @@ on_each_database!(
     async fn a_follower_that_fails_keeps_its_place() {
         let shop = Shop::<Db>::new().await;
         shop.plan.set("a-3", [Run::Fail; 6]);
-        shop.plan.set("a-12", [Run::Panic; 5]);
+        // A fifth would be its last attempt, if it happens to run alone each time.
+        shop.plan.set("a-12", [Run::Panic; 4]);
         shop.plan.set("a-14", [Run::Reject; 10]);
         catch_up(&shop, &ids("a", 1..20), Db::batched()).await;
         assert_eq!(
