@@ -1,5 +1,6 @@
 //! Internals for `inbox-runtime` and our tests. Not covered by semantic versioning.
 
+pub use crate::after_commit::AfterCommit;
 pub use crate::database::Backend;
 pub use crate::database::errors::{self, ErrorClass};
 pub use crate::database::outbox::{channel, storable_key};
@@ -15,7 +16,9 @@ pub use crate::handler::outcome::{CallError, HandlerOutcome};
 pub use crate::handler::registration::{HandlerOn, SameDatabase};
 pub use crate::handler::spec::{BatchLimits, HandlerSpec, Mode};
 pub use crate::handler::state::{StateMap, StateRequirement};
-pub use crate::handler::steps::{StepRequest, StepResult, StepStart, lend_tx, worker_steps};
+pub use crate::handler::steps::{
+    StepLimit, StepRequest, StepResult, StepStart, lend_tx, worker_steps,
+};
 pub use crate::message::{
     CLOUD_EVENTS_JSON, CONTENT_ENCODING, ConsumerName, IdProblem, InvalidConsumerName,
     InvalidDocument, MAX_CREATED_AHEAD, MAX_ID_BYTES, PayloadHash, StoredId, encoded_twice,

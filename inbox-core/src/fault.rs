@@ -16,6 +16,7 @@ pub struct StatementFault {
     /// The code that borrowed the connection, whose statements bypass this fault.
     borrowers: Mutex<BTreeSet<&'static Location<'static>>>,
     has_skipped: AtomicBool,
+    was_swallowed: AtomicBool,
     open_loans: AtomicUsize,
     has_unused_loan: AtomicBool,
 }
@@ -63,6 +64,15 @@ impl StatementFault {
     pub(crate) fn inject(&self, statement: &str) -> sqlx::Error {
         *self.state.lock() = State::Failed(statement.to_owned());
         sqlx::Error::PoolTimedOut
+    }
+
+    /// Returns `true` if a transaction has reached its commit after the fault, since the last call.
+    pub fn take_swallowed(&self) -> bool {
+        self.was_swallowed.swap(false, Relaxed)
+    }
+
+    pub(crate) fn record_swallowed(&self) {
+        self.was_swallowed.store(true, Relaxed);
     }
 
     /// Returns the SQL of the statements that handlers have run.

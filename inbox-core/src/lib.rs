@@ -17,6 +17,7 @@
 pub mod __internal;
 #[doc(hidden)]
 pub mod __private;
+mod after_commit;
 mod broker;
 mod database;
 mod derived;

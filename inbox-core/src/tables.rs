@@ -48,6 +48,10 @@ pub enum TableKind {
     Builds,
     /// Where each consumer stands in its logs and schedules. Defaults to `inbox_positions`.
     Positions,
+    /// The state of each rate limit and of its keys. Defaults to `inbox_limits`.
+    Limits,
+    /// The order of the messages that wait for rate limits. Defaults to `inbox_limit_waits`.
+    LimitWaits,
 }
 
 impl TableKind {
@@ -69,6 +73,8 @@ impl TableKind {
         Self::Migrations,
         Self::Builds,
         Self::Positions,
+        Self::Limits,
+        Self::LimitWaits,
     ];
 
     /// Returns the default name, and the suffix that follows a prefix.
@@ -90,6 +96,8 @@ impl TableKind {
             Self::Migrations => ("_inbox_migrations", "migrations"),
             Self::Builds => ("inbox_builds", "builds"),
             Self::Positions => ("inbox_positions", "positions"),
+            Self::Limits => ("inbox_limits", "limits"),
+            Self::LimitWaits => ("inbox_limit_waits", "limit_waits"),
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use sqlx::Pool;
 use sqlx::pool::PoolConnection;
 
+use crate::after_commit::AfterCommit;
 use crate::database::Database;
 use crate::database::errors::ErrorClass;
 use crate::database::nested::Nested;
@@ -48,6 +49,7 @@ pub struct Tx<Db: Database> {
     last_error: LastError,
     on_drop: OnDrop,
     pub(crate) outbox: Arc<HandlerOutbox>,
+    after_commit: AfterCommit,
     /// The time zone and the date style of a direct connection, once a loan has read them.
     loan_defaults: Option<[String; 2]>,
     /// Set only in tests.
@@ -133,9 +135,40 @@ impl<Db: Database> Tx<Db> {
         let published = self.outbox.causes().mark();
         Ok(Savepoint {
             published,
+            after_commit: self.after_commit.count(),
             tx: self,
             open: true,
         })
+    }
+
+    /// Runs `work` once this transaction is known to be committed, for example to update a cache or to send a push.
+    ///
+    /// It runs **at most once**: a crash after the commit loses it. For work that must happen, publish a
+    /// local message instead. It never runs after a rollback, including that of a
+    /// [savepoint](Self::savepoint) in which it was added, and so never in a transaction from [`Tx::for_test`].
+    ///
+    /// It runs in its own task, after the wait for any standbys, and without a connection. The message is acknowledged
+    /// meanwhile. The futures of one transaction run in order, and those of different transactions concurrently. Each
+    /// has the handler's timeout. A timeout or a panic is logged, and affects no message.
+    ///
+    /// While 1,000 futures of a handler are unfinished, that handler starts no further message. A shutdown waits for
+    /// them for up to five seconds.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # #[derive(Clone)] struct Cache;
+    /// # impl Cache { async fn remove(&self, _: i64) {} }
+    /// #[inbox_handler(consumer = "billing")]
+    /// async fn close(account: i64, tx: &mut Tx<sqlx::Postgres>, State(cache): State<Cache>) -> sqlx::Result<()> {
+    ///     sqlx::query("DELETE FROM accounts WHERE id = $1").bind(account).execute(&mut *tx).await?;
+    ///     tx.after_commit(async move { cache.remove(account).await });
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn after_commit(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        self.after_commit.push(Box::pin(work));
     }
 
     /// Not available: the inbox commits.
@@ -164,6 +197,7 @@ impl<Db: Database> Tx<Db> {
             last_error: LastError::default(),
             on_drop,
             outbox: HandlerOutbox::new(target),
+            after_commit: AfterCommit::default(),
             loan_defaults: None,
             fault: None,
         }
@@ -189,6 +223,7 @@ impl<Db: Database> Tx<Db> {
     pub(crate) fn inject(&mut self, fault: &StatementFault, statement: &str) -> sqlx::Error {
         let error = fault.inject(statement);
         self.last_error.record::<Db>(&error);
+        self.last_error.has_injected = true;
         error
     }
 
@@ -339,6 +374,11 @@ impl<Db: Database> WorkerTx<Db> {
         self.0.outbox.published()
     }
 
+    /// Removes the futures that wait for the open transaction's commit.
+    pub fn take_after_commit(&mut self) -> AfterCommit {
+        std::mem::take(&mut self.0.after_commit)
+    }
+
     /// Returns how long an insert into the outbox has been running, or zero if none is.
     #[must_use]
     pub fn outbox_write_time(&self) -> std::time::Duration {
@@ -350,11 +390,24 @@ impl<Db: Database> WorkerTx<Db> {
         RunningCall::new(&*self.0.conn, Arc::clone(&self.0.outbox))
     }
 
+    /// Tells the test kit that the open transaction is about to commit.
+    pub fn reach_commit(&self) {
+        if let Some(fault) = self
+            .0
+            .fault
+            .as_ref()
+            .filter(|_| self.0.last_error.has_injected)
+        {
+            fault.record_swallowed();
+        }
+    }
+
     /// Clears what was recorded about the previous transaction.
     pub fn forget_transaction(&mut self) {
         self.0.last_error = LastError::default();
         self.0.nested = Nested::default();
         self.0.outbox.forget_published();
+        self.0.after_commit.truncate(0);
     }
 }
 
@@ -379,6 +432,8 @@ pub(crate) struct LastError {
     error: Option<(ErrorClass, String)>,
     /// Whether any statement of the open transaction failed because of another transaction.
     met_conflict: bool,
+    /// Whether a test has made one of its statements fail.
+    has_injected: bool,
 }
 
 impl LastError {
@@ -408,9 +463,17 @@ pub struct Savepoint<'t, Db: Database> {
     open: bool,
     /// Marks the messages that were published before the savepoint.
     published: usize,
+    /// The number of futures that waited for the commit before the savepoint.
+    after_commit: usize,
 }
 
 impl<Db: Database> Savepoint<'_, Db> {
+    /// Forgets what the transaction has noted since the savepoint.
+    fn rewind(&mut self) {
+        self.tx.outbox.causes().rewind(self.published);
+        self.tx.after_commit.truncate(self.after_commit);
+    }
+
     /// Releases the savepoint, and keeps its changes as part of the handler's transaction.
     ///
     /// # Errors
@@ -440,7 +503,7 @@ impl<Db: Database> Savepoint<'_, Db> {
     /// This method is not cancel safe. See [`Tx::savepoint`].
     pub async fn rollback(mut self) -> Result<(), sqlx::Error> {
         driver::rollback::<Db>(&mut self.tx.conn).await?;
-        self.tx.outbox.causes().rewind(self.published);
+        self.rewind();
         self.open = false;
         Db::release_stale_savepoint(&mut self.tx.conn).await
     }
@@ -452,7 +515,7 @@ impl<Db: Database> Drop for Savepoint<'_, Db> {
             // A RELEASE cannot be queued, so this savepoint becomes stale.
             self.tx.nested.next_mark(driver::depth::<Db>(&self.tx.conn));
             driver::start_rollback::<Db>(&mut self.tx.conn);
-            self.tx.outbox.causes().rewind(self.published);
+            self.rewind();
         }
     }
 }

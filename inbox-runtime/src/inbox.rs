@@ -4,6 +4,7 @@ use std::fmt;
 use std::future::{Pending, pending};
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use inbox_core::__private::ProcessOne;
@@ -20,13 +21,16 @@ use crate::dispatch::{Dispatcher, Job, Taken, give_back, run_worker};
 use crate::maintenance::{Purge, nodes};
 use crate::observe::{Monitor, log_alerts};
 use crate::outbox::Relay;
-use crate::process::Registered;
+use crate::process::{Registered, run_turns};
 use crate::registry::{ConsumerRecords, DatabaseRisks, broker_risks};
 use crate::reports::Reporter;
 use crate::routing::Route;
 use crate::sources::BrokerReceiver;
 use crate::stored::{Leaser, Poller, listen, run_store};
-use crate::task::spawn;
+use crate::task::{spawn, timeout};
+
+/// How long a shutdown waits for the code that follows commits.
+const AFTER_COMMIT_WAIT: Duration = Duration::from_secs(5);
 
 /// A service's message processor, which receives messages from sources and runs their handlers.
 ///
@@ -286,6 +290,11 @@ impl<Db: InboxDatabase> Inbox<Db> {
                 spawn(Leaser::new(Arc::clone(dispatcher), routes).run()),
                 spawn(run_store(Arc::clone(dispatcher), self.arrivals)),
             ]);
+            if self.poller.is_some() && cx.rate_limits.all().len() > 0 {
+                let dispatcher = Arc::clone(dispatcher);
+                let on_turns = move || dispatcher.due.scheduled.notify_one();
+                tasks.push(spawn(run_turns(Arc::clone(cx), on_turns)));
+            }
             tasks.extend(self.poller.map(|poller| spawn(poller.run())));
             let worker = |number| spawn(run_worker(Arc::clone(dispatcher), number));
             workers.extend((0..dispatcher.queue.workers()).map(worker));
@@ -335,6 +344,17 @@ impl<Db: InboxDatabase> Inbox<Db> {
             // A receiver ends when all of its deliveries are settled.
             for task in tasks {
                 joined(task).await;
+            }
+            cx.after_commit.close();
+            let _ = cx
+                .abort
+                .run_until_cancelled(timeout(AFTER_COMMIT_WAIT, cx.after_commit.wait()))
+                .await;
+            if let transactions @ 1.. = cx.after_commit.len() {
+                tracing::warn!(
+                    transactions,
+                    "the shutdown no longer waits for the code after commits"
+                );
             }
             cx.sessions.close().await;
             dispatcher.replicating.close();

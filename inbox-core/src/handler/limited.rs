@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::steps::Steps;
+use super::steps::{StepLimit, Steps};
 use crate::database::Database;
 
 /// Runs steps under a rate limit. Returned by [`Steps::limited`], which has an example.
@@ -12,6 +12,7 @@ use crate::database::Database;
 pub struct LimitedSteps<'s, Db: Database> {
     steps: &'s Steps<Db>,
     limit: &'s str,
+    key: Option<&'s str>,
 }
 
 impl<Db: Database> Clone for LimitedSteps<'_, Db> {
@@ -25,8 +26,9 @@ impl<Db: Database> Copy for LimitedSteps<'_, Db> {}
 impl<Db: Database> Steps<Db> {
     /// Returns a handle whose steps take a permit from the named rate limit before they make their call.
     ///
-    /// Declare the limit with the builder's `rate_limit`, or in the settings. The attempt fails if it is unknown. All
-    /// processes that use the same inbox tables share its permits, and a step with a stored result needs none.
+    /// Declare the limit with the builder's `rate_limit`, or in the settings. If it is unknown, the message waits
+    /// without using an attempt, and an alert names the limit. All processes that use the same inbox tables share its
+    /// permits, and a step with a stored result needs none.
     ///
     /// The wait costs no attempt, holds no connection, and does not count toward the handler's timeout. For a wait of
     /// more than a moment, the handler is dropped, and its message waits in the database. The handler then runs from its
@@ -43,11 +45,37 @@ impl<Db: Database> Steps<Db> {
     /// # Ok(()) }
     /// ```
     pub const fn limited<'s>(&'s self, limit: &'s str) -> LimitedSteps<'s, Db> {
-        LimitedSteps { steps: self, limit }
+        LimitedSteps {
+            steps: self,
+            limit,
+            key: None,
+        }
     }
 }
 
-impl<Db: Database> LimitedSteps<'_, Db> {
+impl<'s, Db: Database> LimitedSteps<'s, Db> {
+    /// Applies the limit's rate to each `key` separately, such as a tenant, or a shop's account at the service.
+    ///
+    /// Keys are not declared, and one that is idle takes no room. The steps without a key count as one more key.
+    /// [`throttled`](crate::HandlerError::throttled) holds only the key of the attempt's last call that failed. Operators
+    /// see the key during such a hold, so do not use a secret.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use inbox_core::*;
+    /// # async fn pay_out(_: String) -> Result<(), HandlerError> { Ok(()) }
+    /// # async fn example(steps: Steps<sqlx::Postgres>, shop: String) -> Result<(), HandlerError> {
+    /// steps.limited("provider").key(&shop).run("payout", |key| pay_out(key)).await?;
+    /// # Ok(()) }
+    /// ```
+    pub const fn key(self, key: &'s str) -> Self {
+        Self {
+            key: Some(key),
+            ..self
+        }
+    }
+
     /// Runs a step like [`Steps::run`], but waits for a permit before `call`.
     ///
     /// # Errors
@@ -76,7 +104,11 @@ impl<Db: Database> LimitedSteps<'_, Db> {
         T: Serialize + DeserializeOwned,
         Call: Future<Output = Result<T, E>>,
     {
-        self.steps.run_under(Some(self.limit), name, call).await
+        let limit = StepLimit {
+            name: self.limit.to_owned(),
+            key: self.key.map(str::to_owned),
+        };
+        self.steps.run_under(Some(limit), name, call).await
     }
 
     /// Runs a step like [`Steps::run_caching_error`], but waits for a permit before `call`.

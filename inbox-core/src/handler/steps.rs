@@ -79,8 +79,10 @@ impl fmt::Debug for StepResult {
 /// A request from [`Steps`] to its worker. A worker that drops a request must also drop the handler.
 #[derive(Debug)]
 pub enum StepRequest<Db: Database> {
-    /// Asks whether the named step may make its call. The second name is that of its rate limit.
-    Start(String, Option<String>, oneshot::Sender<StepStart>),
+    /// Asks whether the named step may make its call.
+    Start(String, Option<StepLimit>, oneshot::Sender<StepStart>),
+    /// Reports that a call under this limit has returned an error.
+    CallFailed(StepLimit),
     /// Reports that the named step has failed or was dropped.
     Stop(String),
     /// Stores the result of a step. The reply is the result that the handler must use.
@@ -91,6 +93,15 @@ pub enum StepRequest<Db: Database> {
     Begin(oneshot::Sender<StepsTx<Db>>),
 }
 
+/// The rate limit of a step.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StepLimit {
+    /// The name of the limit.
+    pub name: String,
+    /// The key that has its own permits, if there is one.
+    pub key: Option<String>,
+}
+
 /// A worker's reply to [`StepRequest::Start`].
 #[derive(Debug)]
 pub enum StepStart {
@@ -98,8 +109,8 @@ pub enum StepStart {
     Stored(StepResult),
     /// The step makes its call immediately.
     Call,
-    /// The step has a permit of its rate limit, and makes its call at this time.
-    CallAt(Instant),
+    /// The step has a permit of its rate limit, and starts its call between these times. If it is late, it asks again.
+    CallBetween(Instant, Instant),
     /// The step has no permit yet, and asks again at this time.
     AskAgainAt(Instant),
 }
@@ -150,10 +161,10 @@ impl<Db: Database> Steps<Db> {
         self.run_under(None, name, call).await
     }
 
-    /// Runs a step, under the rate limit with the name `limit` if there is one.
+    /// Runs a step, under a rate limit if there is one.
     pub(super) async fn run_under<T, E, Call>(
         &self,
-        limit: Option<&str>,
+        limit: Option<StepLimit>,
         name: &str,
         call: impl FnOnce(String) -> Call,
     ) -> Result<T, E>
@@ -183,10 +194,13 @@ impl<Db: Database> Steps<Db> {
             )
             .await;
         };
-        let result = match start(worker, name, limit).await {
+        let result = match start(worker, name, limit.as_ref()).await {
             Some(stored) => stored,
             None => {
-                let json = serde_json::to_vec(&call(self.key.step(name)).await?);
+                let json =
+                    serde_json::to_vec(&call(self.key.step(name)).await.inspect_err(|_| {
+                        _ = limit.map(|limit| worker.send(StepRequest::CallFailed(limit)));
+                    })?);
                 let json = match json {
                     Ok(json) => json,
                     Err(error) => {
@@ -341,16 +355,21 @@ pub fn lend_tx<Db: Database>(
 async fn start<Db: Database>(
     worker: &mpsc::UnboundedSender<StepRequest<Db>>,
     name: &str,
-    limit: Option<&str>,
+    limit: Option<&StepLimit>,
 ) -> Option<StepResult> {
     loop {
-        let request = |reply| StepRequest::Start(name.to_owned(), limit.map(str::to_owned), reply);
+        let request = |reply| StepRequest::Start(name.to_owned(), limit.cloned(), reply);
         match ask(worker, request).await {
             StepStart::Stored(result) => return Some(result),
             StepStart::Call => return None,
-            StepStart::CallAt(time) => {
-                sleep_until(time.into()).await;
-                return None;
+            StepStart::CallBetween(start, end) => {
+                // A timer would round the time up to the next millisecond.
+                if start > Instant::now() {
+                    sleep_until(start.into()).await;
+                }
+                if Instant::now() <= end {
+                    return None;
+                }
             }
             StepStart::AskAgainAt(time) => sleep_until(time.into()).await,
         }

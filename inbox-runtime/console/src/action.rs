@@ -61,6 +61,15 @@ pub(super) enum Action {
     ResumeConsumer(String),
     CloseBreaker(String),
     ClearMissed(String),
+    EndHold {
+        limit: String,
+        key: Option<String>,
+    },
+    RunSchedule {
+        consumer: String,
+        name: String,
+        at: Option<SystemTime>,
+    },
     AcceptIds {
         consumer: String,
         fingerprint: String,
@@ -259,6 +268,19 @@ impl Action {
             Self::ClearMissed(source) => {
                 format!("clear the alert of `{source}`, which does not recover its missed messages")
             }
+            Self::EndHold { limit, key } => format!(
+                "end the hold of rate limit `{limit}`{}, although its service has asked for that wait",
+                key.as_ref()
+                    .map(|key| format!(" for the key `{key}`"))
+                    .unwrap_or_default()
+            ),
+            Self::RunSchedule { consumer, name, at } => match at {
+                Some(at) => format!(
+                    "run the skipped tick of `{name}` at {} for `{consumer}`",
+                    format::timestamp(*at)
+                ),
+                None => format!("run `{name}` now for `{consumer}`, in addition to its ticks"),
+            },
             Self::CloseBreaker(name) => format!(
                 "close the circuit breakers of `{name}`, and dead-letter the messages that still fail, including one \
                  that holds a source to keep its order"
@@ -282,7 +304,9 @@ impl Action {
             Self::Reassign(change) => format!("reassign {change}"),
             Self::Rerun { filter, reason, .. } => {
                 let messages = counted("processed message");
-                format!("apply {messages} a second time ({reason}; {filter})")
+                let missing = admin.messages().unreachable(filter).await?;
+                let missing = missing.map(|it| format!("; {it}")).unwrap_or_default();
+                format!("apply {messages} a second time ({reason}; {filter}){missing}")
             }
             Self::RetryAllOutbox(filter, _) => {
                 return outbox_confirmation(admin, filter).await.map(Some);
@@ -408,8 +432,7 @@ impl Action {
             }
             Self::Rerun { filter, id, reason } => {
                 let request = RerunRequest::new(id, reason);
-                let report = messages.rerun(filter, request, progress).await?;
-                Outcome::new(report.queued, report.to_string())
+                messages.rerun(filter, request, progress).await?.into()
             }
             Self::RetryAllOutbox(filter, rows) => listed::retry(admin, filter, *rows).await?,
             Self::RedirectOutbox { from, to } => {
@@ -426,6 +449,14 @@ impl Action {
                 total(admin.pause(name).await?.into(), &format!("paused{effect}"))
             }
             Self::ClearMissed(source) => total(admin.clear_missed(source).await?.into(), "cleared"),
+            Self::EndHold { limit, key } => {
+                admin.end_hold(limit, key.as_deref()).await?;
+                Outcome::new(1, "calls resume within seconds".to_owned())
+            }
+            Self::RunSchedule { consumer, name, at } => {
+                let id = admin.run_schedule(consumer, name, *at).await?;
+                Outcome::new(1, format!("queued the message `{id}`"))
+            }
             Self::CloseBreaker(name) => {
                 admin.close_breaker(name).await?;
                 Outcome::new(

@@ -24,6 +24,14 @@ impl Moment {
     }
 }
 
+/// Reads a time that must be exact.
+pub(super) fn timestamp(text: &str) -> Result<SystemTime, &'static str> {
+    match text.parse() {
+        Ok(Moment::At(time)) => Ok(time),
+        _ => Err("expected a timestamp with a time zone, such as 2026-12-24T02:00Z"),
+    }
+}
+
 impl FromStr for Moment {
     type Err = &'static str;
 

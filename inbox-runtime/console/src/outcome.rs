@@ -2,7 +2,7 @@
 
 use std::mem::{Discriminant, discriminant};
 
-use inbox_runtime::admin::{AdminError, BulkReport, DeadLetterReason, ReplayOutcome};
+use inbox_runtime::admin::{AdminError, BulkReport, DeadLetterReason, ReplayOutcome, RerunReport};
 use serde::Serializer;
 
 use super::format;
@@ -34,6 +34,7 @@ pub(super) enum ErrorKind {
     NotRetried(&'static str),
     SelectionChanged,
     NotAttempted,
+    Unreachable,
 }
 
 impl EntryError {
@@ -99,6 +100,18 @@ impl From<ReplayOutcome> for Outcome {
             (outcome == ReplayOutcome::Queued).into(),
             outcome.to_string(),
         )
+    }
+}
+
+impl From<RerunReport> for Outcome {
+    fn from(report: RerunReport) -> Self {
+        let mut outcome = Self::new(report.queued, report.to_string());
+        outcome.errors.extend(report.unreachable.map(|_| EntryError {
+            id: 0,
+            kind: ErrorKind::Unreachable,
+            text: "the rerun is incomplete; correct the effects of the missing messages from your own data".to_owned(),
+        }));
+        outcome
     }
 }
 

@@ -186,6 +186,17 @@ pub(super) fn narrowed(mut status: Status, name: &str, consumer: &ConsumerStatus
         .processes
         .retain(|process| process.consumers.iter().any(|it| it == name));
     status.rate_limits.retain(|it| it.consumer == name);
+    status.limits.retain(|limit, it| {
+        it.per_second.retain(|consumer, _| consumer == name);
+        !it.per_second.is_empty()
+            || status
+                .rate_limits
+                .iter()
+                .any(|waiting| waiting.name == *limit)
+    });
+    status
+        .holds
+        .retain(|it| status.limits.contains_key(&it.name));
     status.unreported_consumers.retain(|it| it == name);
     status.consumers = [(name.to_owned(), consumer.clone())].into();
     status

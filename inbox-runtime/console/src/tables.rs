@@ -1,12 +1,14 @@
 //! The tables that the CLI and the dashboard share.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use inbox_runtime::Envelope;
 use inbox_runtime::admin::{
     AuditEntry, BlockedKey, ConsumerState, ConsumerStatus, DeadLetterCause, DeadLetterEntry,
     DeadLetterReason, MessageCounts, OutboxEntry, Partition, ProcessState, ProcessedEntry,
-    ReplayCheck, Status, TableStats, Unfinished, WaitingDetails, WaitingEntry, WaitingState,
+    ReplayCheck, Schedule, Status, TableStats, Unfinished, WaitingDetails, WaitingEntry,
+    WaitingState,
 };
 use inbox_runtime::monitor::{Alert, AlertKind};
 use serde::Serialize;
@@ -313,15 +315,65 @@ pub(super) fn rejected(status: &Status) -> Table {
     Table::new("Rejected requests", "None.", rows)
 }
 
+/// Has a row for each consumer that uses a limit or waits for it, and one for each idle limit.
 pub(super) fn rate_limits(status: &Status) -> Table {
-    let rows = status.rate_limits.iter().map(|limited| {
+    let mut users = BTreeMap::<_, (f64, u64)>::new();
+    for waiting in &status.rate_limits {
+        users
+            .entry((&waiting.name, Some(&waiting.consumer)))
+            .or_default()
+            .1 = waiting.messages;
+    }
+    for (name, limit) in &status.limits {
+        for (consumer, calls) in &limit.per_second {
+            users.entry((name, Some(consumer))).or_default().0 = *calls;
+        }
+        if !users.keys().any(|(used, _)| *used == name) {
+            users.insert((name, None), (0.0, 0));
+        }
+    }
+    let rows = users
+        .into_iter()
+        .map(|((name, consumer), (calls, waiting))| {
+            let rates = status.limits.get(name).map(|it| it.rates.join(" or "));
+            [
+                ("limit", Cell::text(name)),
+                ("rate", rates.as_ref().into()),
+                ("consumer", consumer.into()),
+                ("calls/s", if rates.is_some() { Rate(calls) } else { Empty }),
+                ("waiting", Count(waiting)),
+            ]
+        });
+    Table::new("Rate limits", "None.", rows)
+}
+
+pub(super) fn holds(status: &Status) -> Table {
+    let rows = status.holds.iter().map(|hold| {
         [
-            ("limit", Cell::text(&limited.name)),
-            ("consumer", Cell::text(&limited.consumer)),
-            ("messages", Count(limited.messages)),
+            ("limit", Cell::text(&hold.name)),
+            ("key", hold.key.clone().map_or(Empty, Cell::Whole)),
+            ("began", Time(hold.since)),
+            ("ends", Time(hold.until)),
         ]
     });
-    Table::new("Waiting for rate limits", "None.", rows)
+    Table::new("Waits that services have asked for", "None.", rows)
+}
+
+pub(super) fn schedules(schedules: &[Schedule]) -> Table {
+    let rows = schedules.iter().map(|schedule| {
+        [
+            ("consumer", Cell::text(&schedule.consumer)),
+            ("schedule", Cell::text(&schedule.name)),
+            ("expression", Cell::text(&schedule.expression)),
+            (
+                "last tick",
+                schedule
+                    .last_tick
+                    .map_or(Empty, |at| Cell::text(format::timestamp(at))),
+            ),
+        ]
+    });
+    Table::new("Schedules", "None.", rows)
 }
 
 pub(super) fn processes(status: &Status) -> Table {

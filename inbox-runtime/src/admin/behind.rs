@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use super::handlers::HandlerStatus;
-use crate::db::{OutboxSize, RateLimitWait};
+use crate::db::OutboxSize;
 use crate::observe::{AlertDetail, AlertKind, Histogram};
 use crate::reports::estimate::Trend;
 use crate::reports::fleet::{Consumer, Fleet, Reader};
@@ -52,18 +52,18 @@ pub(super) fn explain_behind(
 }
 
 /// Adds the rate limit that a consumer waits for to the explanation of its backlog.
-pub(super) fn name_rate_limit(detail: &mut AlertDetail, limited: &RateLimitWait) {
-    let RateLimitWait { name, consumer, .. } = limited;
+pub(super) fn name_rate_limit(detail: &mut AlertDetail, name: &str, is_held: bool) {
     let rest = detail
         .cause
         .take()
         .map(|it| format!("; {it}"))
         .unwrap_or_default();
     detail.cause = Some(format!("its steps wait for the rate limit `{name}`{rest}"));
-    detail.remedy = Some(format!(
-        "if the service allows more calls, raise the rate, and then run `inbox waiting retry --all --consumer \
-         {consumer}`"
-    ));
+    let remedy = match is_held {
+        true => "its service has asked for a wait, whose end `inbox status` shows",
+        false => "if the service allows more calls, raise the rate",
+    };
+    detail.remedy = Some(remedy.to_owned());
 }
 
 /// Returns the inline consumer that sets a source's pace: one that has stopped, or else the busiest.

@@ -209,6 +209,18 @@ pub enum AdminError {
         /// The id of the stored message.
         head: i64,
     },
+    /// The rate limit, or its key, has no hold to end.
+    #[error(
+        "the rate limit {} has no hold {}; `inbox status` lists the holds",
+        quoted(limit),
+        key.as_deref().map_or_else(|| "without a key".to_owned(), |key| format!("for the key {}", quoted(key)))
+    )]
+    NotHeld {
+        /// The name of the limit.
+        limit: String,
+        /// The key that was given.
+        key: Option<String>,
+    },
     /// The outbox has no such message to retry or discard.
     #[error("the outbox has no {wanted} {id}; it may have been sent, retried or discarded")]
     NotInOutbox {

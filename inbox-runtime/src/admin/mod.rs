@@ -34,9 +34,12 @@ mod positions;
 #[cfg(not(test))]
 pub(crate) mod precompiled;
 mod purge;
+mod rate_limits;
 mod results;
 mod retire;
 mod role;
+#[cfg(feature = "cron")]
+mod schedules;
 mod scopes;
 mod status;
 mod transaction;
@@ -50,21 +53,24 @@ pub use error::AdminError;
 pub use handle::{Admin, CheckReport};
 pub use handlers::HandlerStatus;
 pub use history::{History, HistoryPoint, Period};
-pub use messages::{Messages, RerunReport};
+pub use messages::{Messages, RerunReport, Unreachable};
 pub use outbox::Outbox;
 pub use purge::Expired;
+pub use rate_limits::RateLimitStatus;
 pub use results::{BulkReport, Page, Progress, TableStats};
 pub use retire::Retirement;
 pub use role::{CanChange, Operator, ReadOnly, Role};
+#[cfg(feature = "cron")]
+pub use schedules::Schedule;
 pub use status::{ProcessState, ProcessStatus, Status};
 
 #[doc(inline)]
 pub use crate::db::{
     AuditEntry, BlockedKey, BlockingSession, DeadLetterCause, DeadLetterDetails, DeadLetterEntry,
     DeadLetterId, DeadLetterReason, DeadLetterState, Filter, MessageRecord, OutboxEntry, OutboxId,
-    OutboxSize, OutboxState, Partition, ProcessedEntry, RateLimitWait, ReassignReport,
-    Reassignment, RecordKind, RerunRecord, RerunRequest, ResendReport, Unfinished, UnknownReason,
-    WaitingDetails, WaitingEntry, WaitingId, WaitingState,
+    OutboxSize, OutboxState, Partition, ProcessedEntry, RateLimitHold, RateLimitWait,
+    ReassignReport, Reassignment, RecordKind, RerunRecord, RerunRequest, ResendReport, Unfinished,
+    UnknownReason, WaitingDetails, WaitingEntry, WaitingId, WaitingState,
 };
 pub use crate::observe::{IgnoredMessages, LastError, RejectedRequests};
 pub use crate::reports::documents::MessageCounts;

@@ -91,6 +91,12 @@ async fn change_all<Db: InboxDatabase>(
     admin.reset_retention(text).await?;
     admin.release_claims(text).await?;
     admin.accept_position(text).await?;
+    admin.end_hold(text, None).await?;
+    #[cfg(feature = "cron")]
+    {
+        admin.schedules().await?;
+        admin.run_schedule(text, text, None).await?;
+    }
     admin.count_kept(&super::Retirement::new(text)).await?;
     admin.retire(&super::Retirement::new(text)).await?;
     admin.resume(text).await?;

@@ -9,9 +9,11 @@ use futures_util::FutureExt as _;
 use super::alerts::stopped_with;
 use super::behind::name_rate_limit;
 use super::locked::unless_locked;
+use super::rate_limits::{RateLimitStatus, limits_of};
 use super::{Admin, AdminError, ConsumerState, ConsumerStatus, Role, SourceStatus, TableStats};
 use crate::db::{
-    BlockingSession, ConsumerRow, InboxDatabase, RateLimitWait, Report, Timestamped, Unfinished,
+    BlockingSession, ConsumerRow, InboxDatabase, RateLimitHold, RateLimitWait, Report, Timestamped,
+    Unfinished,
 };
 use crate::observe::{Alert, AlertKind, IgnoredMessages, RejectedRequests};
 use crate::reports::documents::{ProcessReport, TablesReport};
@@ -63,6 +65,10 @@ pub struct Status {
     pub rejected: Vec<RejectedRequests>,
     /// The rate limits that consumers are waiting for, the most messages first.
     pub rate_limits: Vec<RateLimitWait>,
+    /// The rate limits of the running processes, by name.
+    pub limits: BTreeMap<String, RateLimitStatus>,
+    /// The holds that services have put on rate limits: up to 100, and those that end last come first.
+    pub holds: Vec<RateLimitHold>,
     /// The number of dead letters, waiting messages and unsent messages.
     pub unfinished: Unfinished,
     /// When the rows behind `unfinished`, the [due](ConsumerStatus::due) messages and their alerts were counted, by the
@@ -249,6 +255,13 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             ignored: ignored(&reports),
             rejected: rejected(&reports),
             rate_limits: counts.rate_limits.clone(),
+            limits: limits_of(&running),
+            holds: counts
+                .holds
+                .iter()
+                .filter(|it| it.until > now)
+                .cloned()
+                .collect(),
             unfinished: counts.unfinished,
             counted_at: counts.counted_at,
             consumers: activity.consumers,
@@ -277,7 +290,12 @@ impl<Db: InboxDatabase, R: Role> Admin<Db, R> {
             alert.detail.cause = behind.get(consumer).cloned();
             let mut limits = facts.counts.rate_limits.iter();
             if let Some(limited) = limits.find(|it| it.consumer == consumer) {
-                name_rate_limit(&mut alert.detail, limited);
+                let is_held = facts
+                    .counts
+                    .holds
+                    .iter()
+                    .any(|it| it.name == limited.name && it.until > facts.now);
+                name_rate_limit(&mut alert.detail, &limited.name, is_held);
             }
         }
         self.explain_dead_letters(&mut alerts, facts.counts)

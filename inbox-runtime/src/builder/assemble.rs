@@ -9,6 +9,7 @@ use inbox_core::__internal::{ConsumerName, Isolation};
 use inbox_core::adapter::{BrokerInfo, Capabilities, Peer};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::values::{Candidate, Config, identifies_for};
 use crate::barrier::Barrier;
@@ -67,6 +68,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let standbys = config.durability().required();
     let due = due_work(&config);
     let queue = queue(&config, &due);
+    let with_steps = config.max_calls(config.specs()).max(concurrency.get());
     let (to_store, arrivals) = mpsc::unbounded_channel();
     let hooked = config
         .handlers
@@ -148,7 +150,9 @@ pub(super) fn assemble<Db: InboxDatabase>(
         alerts.clone(),
         stop.clone(),
     );
-    let cx = Arc::new(Context {
+    let cx = Arc::new_cyclic(|this| Context {
+        this: this.clone(),
+        after_commit: TaskTracker::new(),
         barrier: Barrier::new(
             standbys,
             config.pool.clone(),
@@ -162,7 +166,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         classifiers: config.classifiers,
         propagated_headers: config.propagated_headers,
         rate_limits: RateLimits::new(config.rate_limits),
-        steps: StepWriters::default(),
+        steps: StepWriters::new(with_steps),
         sessions: Sessions::new(
             config.pool.clone(),
             Arc::clone(&session_config),
@@ -413,6 +417,7 @@ fn register<Db: InboxDatabase>(
             .collect(),
         workers: calls.unwrap_or(workers),
         turnstiles: Turnstiles::default(),
+        after_commit: tokio::sync::watch::Sender::new(0),
         session_share: (workers < config.concurrency()).then_some(share),
         sharing: Sharing::new(spec.messages_per_transaction.unwrap_or(1)),
         counters: Arc::new(counters),

@@ -10,7 +10,7 @@ mod write_pause;
 mod writer;
 
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -18,10 +18,13 @@ use inbox_core::__internal::{Mode, Published, StateMap};
 use sqlx::Pool;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 pub(crate) use self::classifiers::Classifiers;
 pub(crate) use self::exclusive::{Exclusive, Permit};
-pub(crate) use self::rate_limits::{LimitReply, LimitRequest, RateLimit, RateLimits};
+pub(crate) use self::rate_limits::{
+    LimitReply, LimitRequest, LimitRequestKind, RateLimit, RateLimits,
+};
 pub(crate) use self::sessions::{SessionLimits, SessionPurpose, SessionSlot, Sessions};
 pub(crate) use self::steps::{StepWriters, WriteFailed, Written};
 pub(crate) use self::tasks::{is_busy, is_outage};
@@ -44,6 +47,8 @@ const POOL_WAIT: Duration = Duration::from_millis(250);
 const MIN_TRIAL_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) struct Context<Db: InboxDatabase> {
+    /// For a task that outlives the borrow from which it is spawned.
+    pub(crate) this: Weak<Self>,
     pub(crate) settings: Settings,
     pub(crate) concurrency: NonZeroUsize,
     pub(crate) state: StateMap,
@@ -63,6 +68,8 @@ pub(crate) struct Context<Db: InboxDatabase> {
     pub(crate) exclusive: [Exclusive; 2],
     /// Wakes the relay when a transaction that wrote to the outbox has committed.
     pub(crate) published: Notify,
+    /// The tasks that run the code that handlers have left for after their commits.
+    pub(crate) after_commit: TaskTracker,
     /// `Some` if the inbox cannot send to a broker. Guards the warning about that.
     pub(crate) without_publisher: Option<Once>,
 

@@ -129,6 +129,18 @@ impl<Db: InboxDatabase> Sessions<Db> {
         }
     }
 
+    /// Takes an idle session and a slot like a step's, if both are there without a wait.
+    pub(crate) fn try_borrow(&self) -> Option<(SessionSlot<'_>, Session<Db>)> {
+        let [.., total] = &self.limits;
+        let mut slot = SessionSlot {
+            _permits: [Some(total.try_acquire().ok()?), None, None],
+            has_taken_session: false,
+            release_at: None,
+        };
+        let session = self.take_idle(&mut slot)?;
+        Some((slot, session))
+    }
+
     /// On a database with one writer, keeps the slot from being used. Like a step, the caller passes the messages that
     /// wait.
     pub(super) async fn occupy_slot(&self) -> Option<WriteTurn> {

@@ -21,13 +21,17 @@ pub(crate) struct StepWriters {
     pub(crate) writes: Writer<Arc<StepWrite>, Written>,
 }
 
-impl Default for StepWriters {
+impl StepWriters {
+    /// Creates the writers for this many handlers with steps at a time.
+    ///
     /// With one turn, a request would usually wait for a whole group before its own, and a frozen connection would stop
-    /// all steps. More turns make the groups smaller, and take sessions from the handlers' transactions.
-    fn default() -> Self {
+    /// all steps. More than two make the groups smaller, and take sessions from the handlers' transactions. A few
+    /// handlers form no groups, so they would only wait for each other's turns.
+    pub(crate) fn new(handlers: usize) -> Self {
+        let turns = if handlers <= 6 { handlers.max(2) } else { 2 };
         Self {
-            probes: Writer::new(2),
-            writes: Writer::new(2),
+            probes: Writer::new(turns),
+            writes: Writer::new(turns),
         }
     }
 }

@@ -91,9 +91,11 @@ pub(crate) use tables::dead_letters::DeadLetterRows;
 pub(crate) use tables::erase::Erasable;
 pub use tables::filter::{DeadLetterState, Filter};
 pub(crate) use tables::holds::{CatchUp, Holds};
-#[cfg(feature = "cron")]
-pub(crate) use tables::marks::ScheduleMark;
+pub(crate) use tables::limits::{Bucket, LimitRows, LockedLimit, QueuedMessage};
+pub use tables::limits::{RateLimitHold, RateLimitWait};
 pub(crate) use tables::marks::{LogMark, MarkRows, Marks, Offset};
+#[cfg(feature = "cron")]
+pub(crate) use tables::marks::{ScheduleMark, SkippedTicks};
 pub(crate) use tables::namespace::{create_namespace, read_namespace};
 pub(crate) use tables::outbox::{
     DueFilter, OutboxKind, OutboxMessage, OutboxPoll, OutboxPosition, OutboxRows, PublishOutcome,
@@ -104,7 +106,6 @@ pub use tables::partitions::Partition;
 pub(crate) use tables::partitions::{Coverage, period_start};
 pub(crate) use tables::position::{FullPolls, Position};
 pub(crate) use tables::probe::Probe;
-pub use tables::rate_limits::RateLimitWait;
 pub(crate) use tables::relay::{RelayRow, RelayRows};
 pub(crate) use tables::reports::{Report, ReportRows, Timestamped};
 pub(crate) use tables::standbys::{RecordedStandbys, Standbys};
@@ -114,6 +115,8 @@ pub(crate) use tables::stored::{
     Notification, ParkedRetry, REAPER_BATCH_SIZE, RowKind, StoreOutcome, StoredKey, StoredRows,
     Subscriptions, WaitingMessage,
 };
+#[cfg(all(feature = "cron", feature = "admin"))]
+pub(crate) use tables::ticks::schedules_in;
 pub(crate) use values::age::{Age, MAX_DELIBERATE_WAIT};
 pub use values::blocking_session::BlockingSession;
 pub(crate) use values::build::{
@@ -129,7 +132,7 @@ pub use values::dead_letter::{
 pub use values::failure_text::FailureText;
 pub(crate) use values::owner::Owner;
 pub(crate) use values::periods::Periods;
-pub(crate) use values::permits::{Grant, MAX_PATIENCE, PermitRequest};
+pub(crate) use values::permits::{Grant, PermitRequest, SHORT_WAIT, Standing, TURNS_AHEAD};
 pub use values::row_id::{DeadLetterId, OutboxId, WaitingId};
 pub(crate) use values::status::MessageStatus;
 pub(crate) use values::tenant::UNKNOWN_TENANT;

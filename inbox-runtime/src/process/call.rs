@@ -56,6 +56,12 @@ pub(super) async fn supervise<Db: InboxDatabase, T>(
     }
 }
 
+/// Catches a panic of `running`, but sets no limit.
+pub(super) async fn caught<T>(running: impl Future<Output = T>) -> Result<T, Interrupted> {
+    let returned = AssertUnwindSafe(running).catch_unwind().await;
+    returned.map_err(|panic| Interrupted::Panicked(panic_text(&*panic)))
+}
+
 /// Interprets the result of a call with this many `messages`. Also catches panics in the `Display` of its error.
 pub(super) fn interpret<Db: InboxDatabase>(
     cx: &Context<Db>,
@@ -126,7 +132,7 @@ pub(super) fn failure_of<Db: InboxDatabase>(cx: &Context<Db>, error: &HandlerErr
         ErrorAction::Postpone(delay) => FailureKind::Postponed(delay),
         ErrorAction::Throttle(limit, delay) => match cx.rate_limits.get(limit) {
             Ok(_) => FailureKind::Throttled(limit, delay),
-            Err(unknown) => return Failure::bug(unknown),
+            Err(unknown) => return Failure::of_program(unknown),
         },
         ErrorAction::Reject => FailureKind::Rejected,
         _ => FailureKind::Handler(None),

@@ -88,7 +88,7 @@ pub(super) enum FailureKind {
     Throttled(&'static str, Duration),
     /// The payload cannot be decoded.
     Undecodable,
-    /// A handler's argument cannot be provided.
+    /// A handler's argument cannot be provided, or its rate limit is unknown.
     Configuration,
     /// One of the inbox's own statements failed.
     Infrastructure,
@@ -151,6 +151,14 @@ impl Failure {
     pub(super) fn bug(text: impl fmt::Display) -> Self {
         Self {
             kind: FailureKind::Bug,
+            ..Self::of_handler(text)
+        }
+    }
+
+    /// Describes a mistake in how the inbox was built, for which no message is to blame.
+    pub(super) fn of_program(text: impl fmt::Display) -> Self {
+        Self {
+            kind: FailureKind::Configuration,
             ..Self::of_handler(text)
         }
     }

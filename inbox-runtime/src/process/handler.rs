@@ -35,6 +35,8 @@ pub(crate) struct Registered<Db: InboxDatabase> {
     /// The number of workers that it shares with its consumer's other handlers of the same kind.
     pub(crate) workers: usize,
     pub(crate) turnstiles: Turnstiles,
+    /// The number of its futures from `after_commit` that have not finished.
+    pub(crate) after_commit: tokio::sync::watch::Sender<usize>,
     /// Applies the consumer's concurrency to the transactions after steps, for which the queue counts only calls.
     /// All handlers of the consumer share it.
     pub(crate) session_share: Option<Arc<tokio::sync::Semaphore>>,

@@ -3,6 +3,7 @@
 //! This module takes messages and a connection, and returns outcomes. Its callers decide where messages come from,
 //! where they wait, and when they are acknowledged.
 
+mod after_commit;
 mod attempts;
 mod blocking;
 mod call;
@@ -13,6 +14,7 @@ mod followers;
 mod group;
 mod handler;
 mod invalid;
+mod limit_keys;
 mod message;
 mod order;
 mod outcome;
@@ -40,6 +42,7 @@ pub(crate) use order::{MAX_WAIT, Order};
 pub(crate) use outcome::{Cause, Fault, Finished, Outcome, Retry};
 pub(crate) use pipeline::process;
 pub(crate) use progress::MessageProgress;
+pub(crate) use rate_limit::run_turns;
 pub(crate) use recover::{
     Action, dead_letter_invalid, finish_unstored, log_dead_letter, park, park_unidentified,
     route_row,

@@ -68,7 +68,7 @@ pub(crate) enum Fault {
     InboxTable,
     /// One of the inbox's own statements failed.
     OwnStatement,
-    /// An argument of the handler cannot be provided.
+    /// An argument of the handler cannot be provided, or its rate limit is unknown.
     Configuration,
     /// The dead-letter hook has met one of the faults above.
     Hook,

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::limit_keys::LimitKeys;
 use super::order::Order;
 use super::outcome::{Cause, Fault, Retry};
 use crate::backoff;
@@ -27,6 +28,8 @@ pub(crate) struct MessageProgress {
     pub(super) has_open_start: bool,
     /// The mark of a failed transaction that the handler may have committed itself.
     pub(super) in_doubt: Option<ClaimMark>,
+    /// The keys of the rate limits in the last attempt's steps.
+    pub(super) limit_keys: LimitKeys,
     /// Shows the message's age to operators while this process has it. It can only be written.
     pub(crate) tracked: Option<Tracked>,
 }

@@ -8,6 +8,7 @@ mod limited;
 mod requests;
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ use inbox_core::__internal::{StepResult, StepStart};
 
 pub(super) use self::requests::is_new;
 use super::connection::Connection;
-use super::failure::Abort;
+use super::failure::{Abort, Failure};
 use super::group::Group;
 use super::message::Message;
 use super::outcome::{Cause, Fault, Retry};
@@ -44,9 +45,8 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     conn.release();
     let (handler, member) = group.first();
     let mut suspended = Suspended::new(cx, handler, member.incoming(cx, handler)).await;
-    // Nothing tells whether a direct call comes back from a wait, and its caller would never get a turn.
-    let has_waited = conn.is_direct() || rate_limit::has_waited(&member.message);
-    let (consumer, workers) = (handler.spec.consumer, handler.workers);
+    let consumer = handler.spec.consumer;
+    let waits = Waits::new(consumer, handler.workers, &member.message, conn.is_direct());
     let mut calls = Calls {
         conn,
         message: &member.message,
@@ -54,7 +54,8 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
         lease: StepLease::new(cx.settings.lease),
         leased: BTreeSet::new(),
         stopped: BTreeSet::new(),
-        waits: Waits::new(consumer, workers, has_waited),
+        consumer,
+        waits,
     };
     let served = calls.serve(&mut suspended).await;
     // A handler that goes on to its transaction has dealt with a step's error, which does not explain a later one.
@@ -63,11 +64,13 @@ pub(super) async fn run_steps<Db: InboxDatabase>(
     }
     // Other calls would go on while the handler's error waits for its transaction.
     if let Some((limit, time)) = suspended.throttle(cx) {
-        rate_limit::throttle(calls.conn, consumer, limit, time).await;
+        let key = suspended.limit_keys.of(limit);
+        rate_limit::throttle(calls.conn, (consumer, calls.key), (limit, key), time).await;
     }
     // If this fails, the next attempt waits until the lease expires.
     let _ = calls.release().await;
     conn.release();
+    member.message.progress.limit_keys = std::mem::take(&mut suspended.limit_keys);
     if suspended.is_aborted() {
         tracing::warn!(
             handler = handler.spec.name,
@@ -95,7 +98,8 @@ struct Calls<'w, 'cx, Db: InboxDatabase> {
     leased: BTreeSet<String>,
     /// Those of them that are not running: their call has failed or was dropped, or they wait for another permit.
     stopped: BTreeSet<String>,
-    waits: Waits<'cx>,
+    consumer: &'static str,
+    waits: Waits,
 }
 
 impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
@@ -111,45 +115,44 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
         let mut renew_at = next_renewal();
         while let Some(request) = suspended.run(cx, renew_at).await {
             match request {
-                Request::Start(step, None, reply) => _ = reply.send(self.start(step).await?),
-                Request::Start(step, Some(name), reply) => match cx.rate_limits.get(&name) {
+                Request::Start(step, None, reply) => {
+                    _ = reply.send(suspended.alongside(self.start(step)).await?);
+                }
+                Request::Start(step, Some(asked), reply) => match cx.rate_limits.get(&asked.name) {
                     Ok(limit) => {
-                        let start = self.start_limited(step, limit).boxed().await?;
-                        if let StepStart::CallAt(time) | StepStart::AskAgainAt(time) = start {
+                        let starting = self.start_limited(step, limit, asked.key.as_deref());
+                        let start = match suspended.alongside(starting.boxed()).await? {
+                            Continue(start) => start,
+                            Break(delay) if suspended.is_running() => return Ok(Some((&limit.name, delay))),
+                            Break(_) => continue,
+                        };
+                        if let StepStart::CallBetween(time, _) | StepStart::AskAgainAt(time) = start {
                             suspended.excuse_until(time);
                         }
                         _ = reply.send(start);
                     }
-                    Err(unknown) => suspended.fail(unknown),
+                    Err(unknown) => suspended.fail(Failure::of_program(unknown)),
                 },
                 Request::Stop(step) => {
-                    self.waits.remove(&step);
+                    self.waits.unstarted.remove(&step);
                     self.stopped.extend(self.leased.contains(&step).then_some(step));
                 }
                 // Storing it would fail like an outage, which costs no attempt, so the call would repeat forever.
-                Request::Store(step, result, _) if result.json.len() as u64 > limit => suspended.fail(format!(
+                Request::Store(step, result, _) if result.json.len() as u64 > limit => suspended.fail(Failure::bug(format!(
                     "the result of the step `{step}` is {} bytes as JSON, but the database accepts at most {limit}; \
                      store it elsewhere and return a reference to it",
                     result.json.len()
-                )),
+                ))),
                 Request::Store(step, result, reply) => {
-                    _ = reply.send(self.store(&step, result).await?)
+                    _ = reply.send(suspended.alongside(self.store(&step, result)).await?)
                 }
                 // The call continues even if the renewal fails, because its result is still useful.
                 Request::Time => {
-                    let _ = self.renew().await;
+                    let _ = suspended.alongside(self.renew()).await;
                     renew_at = next_renewal();
                 }
             }
             self.conn.release();
-            if suspended.is_running()
-                && self.leased.is_subset(&self.stopped)
-                && let Some(wait) = self
-                    .waits
-                    .postponement(!self.leased.is_empty(), cx.stop.is_cancelled())
-            {
-                return Ok(Some(wait));
-            }
         }
         Ok(None)
     }
@@ -176,7 +179,7 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
                 if self.message.collides(difference).is_some() {
                     return Err(Abort::Collision(TakenBy::Step));
                 }
-                self.waits.record_stored_result();
+                self.waits.record_result();
                 Ok(StepStart::Stored(result))
             }
             StepState::Leased => {
@@ -203,6 +206,8 @@ impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
             let failed = match requests::write(self.conn, &write).await {
                 Ok(StepState::Completed { result, .. }) => {
                     self.leased.remove(step);
+                    self.waits.unstarted.remove(step);
+                    self.waits.record_result();
                     return Ok(result);
                 }
                 Ok(_) => {

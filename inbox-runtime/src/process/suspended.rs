@@ -3,20 +3,22 @@
 //! The handler sends requests to the worker, which does all database writes for its steps.
 
 use std::future::ready;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::__internal::{
-    CallError, HandlerFuture, StepRequest, StepResult, StepStart, TxGuard, lend_tx,
+    CallError, HandlerFuture, StepLimit, StepRequest, StepResult, StepStart, TxGuard, lend_tx,
     with_middleware, worker_steps,
 };
 use inbox_core::extract::{IdempotencyKey, Incoming};
 use inbox_core::handler::StepsTx;
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot};
 
-use super::call::{Interrupted, Returned, Unhandled, interpret, supervise, throttle_of};
+use super::call::{Interrupted, Returned, Unhandled, caught, interpret, supervise, throttle_of};
 use super::failure::Failure;
 use super::handler::Registered;
+use super::limit_keys::LimitKeys;
 use crate::context::Context;
 use crate::db::{InboxDatabase, Session};
 
@@ -32,18 +34,19 @@ pub(super) struct Suspended<Db: InboxDatabase> {
     excused_until: Instant,
     /// The steps that had begun, and had no result, when the handler ended without asking for its transaction.
     pub(super) unfinished_steps: Vec<String>,
+    pub(super) limit_keys: LimitKeys,
 }
 
 enum State<Db: InboxDatabase> {
     Running(HandlerFuture<'static>),
     WaitsForTx(HandlerFuture<'static>, oneshot::Sender<StepsTx<Db>>),
     Ended(Result<Returned, Interrupted>),
-    Failed(String),
+    Failed(Failure),
 }
 
 /// A request from the handler to its worker.
 pub(super) enum Request {
-    Start(String, Option<String>, oneshot::Sender<StepStart>),
+    Start(String, Option<StepLimit>, oneshot::Sender<StepStart>),
     Stop(String),
     Store(String, StepResult, oneshot::Sender<StepResult>),
     /// The deadline passed while the handler was still running.
@@ -68,6 +71,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
             time_left,
             excused_until: Instant::now(),
             unfinished_steps: Vec::new(),
+            limit_keys: LimitKeys::default(),
         })
     }
 
@@ -80,8 +84,10 @@ impl<Db: InboxDatabase> Suspended<Db> {
                     StepRequest::Store(name, result, reply) => {
                         return Some(Request::Store(name, result, reply));
                     }
-                    _ => continue,
+                    StepRequest::CallFailed(limit) => self.limit_keys.record(&limit, true),
+                    _ => {}
                 }
+                continue;
             };
             let began = Instant::now();
             let next = supervise(cx, self.time_left, async {
@@ -97,18 +103,39 @@ impl<Db: InboxDatabase> Suspended<Db> {
             match next {
                 Ok(Ok(None)) => return Some(Request::Time),
                 Ok(Ok(Some(StepRequest::Start(name, limit, reply)))) => {
+                    limit
+                        .iter()
+                        .for_each(|it| self.limit_keys.record(it, false));
                     return Some(Request::Start(name, limit, reply));
+                }
+                Ok(Ok(Some(StepRequest::CallFailed(limit)))) => {
+                    self.limit_keys.record(&limit, true)
                 }
                 Ok(Ok(Some(StepRequest::Stop(name)))) => return Some(Request::Stop(name)),
                 Ok(Ok(Some(StepRequest::Store(name, result, reply)))) => {
                     return Some(Request::Store(name, result, reply));
                 }
                 Ok(Ok(Some(StepRequest::Begin(reply)))) => self.wait_for_tx(reply),
-                Ok(Ok(Some(StepRequest::Fail(problem)))) => self.fail(problem),
+                Ok(Ok(Some(StepRequest::Fail(problem)))) => self.fail(Failure::bug(problem)),
                 Ok(Err(returned)) => self.state = State::Ended(Ok(returned)),
                 Err(why) => self.state = State::Ended(Err(why)),
             }
         }
+    }
+
+    /// Does the worker's `work` for one request, and keeps the handler's other steps running meanwhile. They would
+    /// otherwise miss their permits.
+    pub(super) async fn alongside<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        if let State::Running(running) = &mut self.state {
+            let ended = tokio::select! {
+                biased;
+                ended = caught(running) => ended,
+                output = &mut work => return output,
+            };
+            self.state = State::Ended(ended);
+        }
+        work.await
     }
 
     /// Keeps the time until `end` from counting toward the handler's timeout.
@@ -133,8 +160,8 @@ impl<Db: InboxDatabase> Suspended<Db> {
     }
 
     /// Drops the handler.
-    pub(super) fn fail(&mut self, problem: String) {
-        self.state = State::Failed(problem);
+    pub(super) fn fail(&mut self, failure: Failure) {
+        self.state = State::Failed(failure);
     }
 
     pub(super) const fn has_ended(&self) -> bool {
@@ -146,7 +173,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
     }
 
     fn wait_for_tx(&mut self, reply: oneshot::Sender<StepsTx<Db>>) {
-        let placeholder = State::Failed(String::new());
+        let placeholder = State::Ended(Err(Interrupted::Aborted));
         if let State::Running(running) = std::mem::replace(&mut self.state, placeholder) {
             self.state = State::WaitsForTx(running, reply);
         }
@@ -169,9 +196,7 @@ impl<Db: InboxDatabase> Suspended<Db> {
                 return Ok((session, called));
             }
             State::Running(_) => return Ok((session, Err(Unhandled::TimedOut))),
-            State::Failed(problem) => {
-                return Ok((session, Err(Unhandled::Failed(Failure::bug(problem)))));
-            }
+            State::Failed(failure) => return Ok((session, Err(Unhandled::Failed(failure)))),
         };
         let lent = Arc::new(Mutex::new(session));
         let borrow = &|| match Arc::clone(&lent).try_lock_owned() {

@@ -47,6 +47,16 @@ pub(crate) struct ProcessReport {
     pub(crate) queues: IndexMap<String, String>,
     /// The subscriptions of other builds for which the process keeps messages.
     pub(crate) keeps: BTreeSet<Subscription>,
+    pub(crate) rate_limits: IndexMap<String, RateLimitReport>,
+}
+
+/// One rate limit in one process.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RateLimitReport {
+    pub(crate) rate: String,
+    /// The calls of each consumer, over the last [window](Limits::window).
+    pub(crate) per_second: IndexMap<String, f64>,
 }
 
 impl ProcessReport {

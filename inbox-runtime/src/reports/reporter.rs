@@ -206,7 +206,11 @@ impl<Db: InboxDatabase> Reporter<Db> {
 
     /// Reads the counters, and moves the window of the rates.
     fn take_report(&self, next_in: Option<Duration>) -> ProcessReport {
-        let snapshot = Snapshot::new(&self.cx.monitor, self.created_at.elapsed());
+        let snapshot = Snapshot::new(
+            &self.cx.monitor,
+            &self.cx.rate_limits,
+            self.created_at.elapsed(),
+        );
         let mut window = self.window.lock();
         let report = self.next_report(&snapshot, &window.start, next_in);
         window.snapshots.push_back(snapshot);
@@ -236,6 +240,7 @@ impl<Db: InboxDatabase> Reporter<Db> {
             uptime: snapshot.uptime,
             consumers: snapshot.consumers_since(earlier, ages),
             backlogs: snapshot.sources_since(earlier),
+            rate_limits: snapshot.limits_since(earlier),
             next_in,
             sources: sources
                 .map(|(name, condition)| (name.clone(), *condition == Condition::Up))

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::documents::{ConsumerReport, HandlerReport, MessageCounts, SourceReport, Totals};
+use super::documents::{
+    ConsumerReport, HandlerReport, MessageCounts, RateLimitReport, SourceReport, Totals,
+};
+use crate::context::RateLimits;
 use crate::observe::{Activity, AgeReport, Counts, Monitor};
 
 /// The counters at one moment. The default is the start of the process.
@@ -16,10 +19,12 @@ pub(super) struct Snapshot {
     handlers: IndexMap<String, IndexMap<String, HandlerReport>>,
     /// Each source's settled deliveries, and its report without a rate.
     sources: IndexMap<String, (u64, SourceReport)>,
+    /// Each rate limit's rate, and the calls of its consumers.
+    limits: IndexMap<String, (String, IndexMap<&'static str, u64>)>,
 }
 
 impl Snapshot {
-    pub(super) fn new(monitor: &Monitor, uptime: Duration) -> Self {
+    pub(super) fn new(monitor: &Monitor, limits: &RateLimits, uptime: Duration) -> Self {
         let (mut activity, backlogs) = (
             monitor.activity(),
             IndexMap::<_, _>::from_iter(monitor.backlogs()),
@@ -48,6 +53,10 @@ impl Snapshot {
             consumers: consumers.collect(),
             handlers: handler_totals(monitor),
             sources: sources.collect(),
+            limits: limits
+                .all()
+                .map(|it| (it.name.clone(), (it.rate.text(), it.calls())))
+                .collect(),
         }
     }
 
@@ -99,6 +108,24 @@ impl Snapshot {
                     ..*report
                 },
             )
+        });
+        reports.collect()
+    }
+
+    pub(super) fn limits_since(&self, earlier: &Self) -> IndexMap<String, RateLimitReport> {
+        let reports = self.limits.iter().map(|(name, (rate, calls))| {
+            let per_second = calls.iter().map(|(&consumer, total)| {
+                let before = earlier
+                    .limits
+                    .get(name)
+                    .and_then(|(_, it)| it.get(consumer));
+                (
+                    consumer.to_owned(),
+                    self.rate(earlier, total - before.unwrap_or(&0)),
+                )
+            });
+            let (rate, per_second) = (rate.clone(), per_second.collect());
+            (name.clone(), RateLimitReport { rate, per_second })
         });
         reports.collect()
     }

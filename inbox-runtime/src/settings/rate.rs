@@ -31,6 +31,9 @@ pub struct Rate {
 }
 
 impl Rate {
+    /// How late a call may start. The period is stretched by as much, so late calls do not exceed the rate either.
+    pub(crate) const PERMIT_LIFETIME: Duration = MAX_MARGIN;
+
     /// Allows `calls` in each `period`.
     ///
     /// [`build`](crate::InboxBuilder::build) fails if `calls` is zero, or if `period` is not between 1 millisecond and
@@ -85,6 +88,24 @@ impl Rate {
         Some(Self::new(calls.trim().parse().ok()?, period))
     }
 
+    /// Writes the rate as the settings do.
+    pub(crate) fn text(self) -> String {
+        let units = [
+            (86_400_000, "d"),
+            (3_600_000, "h"),
+            (60_000, "m"),
+            (1_000, "s"),
+        ];
+        let millis = self.period.as_millis();
+        let unit = units
+            .into_iter()
+            .find(|(size, _)| millis.is_multiple_of(*size));
+        match unit.unwrap_or((1, "ms")) {
+            (size, unit) if size == millis => format!("{}/{unit}", self.calls),
+            (size, unit) => format!("{}/{}{unit}", self.calls, millis / size),
+        }
+    }
+
     /// Returns the time between two permits.
     pub(crate) fn interval(self) -> Duration {
         let stretched = self.period.saturating_add(MAX_MARGIN.min(self.period / 20));
@@ -131,6 +152,7 @@ mod tests {
             ("10/month",   None),
         ] {
             assert_eq!(Rate::parse(text), expected, "{text}");
+            assert_eq!(expected.and_then(|it| Rate::parse(&it.text())), expected, "{text}");
         }
     }
 }

@@ -18,7 +18,9 @@ use super::evidence::{Evidence, unreadable};
 use crate::brokers::cron::{Cron, Resume};
 use crate::connection::{STATEMENT_LIMIT, read, with_timeout};
 use crate::context::Context;
-use crate::db::{BuildRecord, ConsumerRow, ConsumerRows, InboxDatabase, Marks, ScheduleMark};
+use crate::db::{
+    BuildRecord, ConsumerRow, ConsumerRows, InboxDatabase, Marks, ScheduleMark, SkippedTicks,
+};
 use crate::log_mask::masked;
 use crate::routing::{Begins, Route};
 
@@ -52,7 +54,10 @@ pub(super) async fn resume<Db: InboxDatabase>(
             .saturating_sub(RETENTION_MARGIN)
             .max(retention / 2),
     };
-    let (mut begins, mut watermark) = (Vec::new(), UNIX_EPOCH);
+    let (mut begins, mut skipped, mut watermark) = (Vec::new(), Vec::new(), UNIX_EPOCH);
+    let horizon = now
+        .checked_sub(cron.resumed(resume).reach())
+        .unwrap_or(UNIX_EPOCH);
     for (consumer, marks) in &evidence.marks {
         let row = evidence.consumers.iter().find(|it| it.name == *consumer);
         watermark = watermark.max(row.and_then(|it| it.watermark).unwrap_or(UNIX_EPOCH));
@@ -75,10 +80,24 @@ pub(super) async fn resume<Db: InboxDatabase>(
             .map_or(since, |it| it.max(since));
         (resume.since, resume.after) = (resume.since.min(since), resume.after.min(after));
         begins.push((consumer.as_str(), since));
+        let after = last.map_or(since, |it| it.max(since));
+        if cron.tick_after(after).is_some_and(|next| next <= horizon) {
+            // An operator may have run one of the ticks that the last start has skipped, and not yet the others.
+            let continued = marks.skipped.filter(|it| after <= it.until);
+            let (after, seen_at) = continued.map_or((after, now), |it| (it.after, it.seen_at));
+            skipped.push((
+                consumer.as_str(),
+                SkippedTicks {
+                    after,
+                    until: horizon,
+                    seen_at,
+                },
+            ));
+        }
     }
     // Another consumer's claims of earlier ticks may be gone.
     resume.after = resume.after.max(watermark);
-    record(cx, &route.source, cron, Some(&begins))
+    record(cx, &route.source, cron, &begins, &skipped)
         .await
         .map_err(unreadable)?;
     let of_others = evidence.other_marks.iter().filter_map(|(consumer, marks)| {
@@ -153,16 +172,12 @@ async fn last_tick<Db: InboxDatabase>(
         |conn, statements| {
             Box::pin(async move {
                 ConsumerRows::<Db>::new(conn, *statements)
-                    .last_ticks_of(row, cron.name())
+                    .last_tick_of(row, cron.name())
                     .await
             })
         },
     );
-    let times = with_timeout(STATEMENT_LIMIT, "reading the last tick", reading).await?;
-    let times = times
-        .iter()
-        .filter_map(|it| it.parse::<jiff::Timestamp>().ok());
-    Ok(times.max().and_then(|it| it.try_into().ok()))
+    with_timeout(STATEMENT_LIMIT, "reading the last tick", reading).await
 }
 
 /// Keeps recording that this process runs its form of a schedule, for the last time at the shutdown.
@@ -177,7 +192,7 @@ pub(super) async fn watch<Db: InboxDatabase>(
     let mut is_running = true;
     while is_running {
         is_running = cx.sleep(INTERVAL).await.is_some();
-        if let Err(error) = record(&cx, &name, cron, None).await {
+        if let Err(error) = record(&cx, &name, cron, &[], &[]).await {
             tracing::debug!(
                 source = name,
                 error = masked(&error),
@@ -187,22 +202,26 @@ pub(super) async fn watch<Db: InboxDatabase>(
     }
 }
 
-/// Records the form as seen now, and when it `begins` for each consumer.
+/// Records the form as seen now, when it `begins` for each consumer, and the ticks that they have `skipped`.
 async fn record<Db: InboxDatabase>(
     cx: &Context<Db>,
     source: &str,
     cron: &Cron,
-    begins: Option<&[(&str, SystemTime)]>,
+    begins: &[(&str, SystemTime)],
+    skipped: &[(&str, SkippedTicks)],
 ) -> sqlx::Result<()> {
     let writing = cx.transact("recording the schedule", |session, _| {
         Box::pin(async move {
             let (mut all, form) = (session.marks().locked(source).await?, cron.form());
             let seen_at = session.now().await?;
-            for &(consumer, since) in begins.unwrap_or_default() {
+            for &(consumer, since) in begins {
                 let marks = all.entry(consumer.to_owned()).or_default();
                 marks
                     .schedules
                     .insert(form.clone(), ScheduleMark { since, seen_at });
+            }
+            for &(consumer, ticks) in skipped {
+                all.entry(consumer.to_owned()).or_default().skipped = Some(ticks);
             }
             for (consumer, marks) in &mut all {
                 if let Some(mark) = marks.schedules.get_mut(&form) {

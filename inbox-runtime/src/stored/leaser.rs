@@ -174,6 +174,16 @@ impl<Db: InboxDatabase> Leaser<Db> {
         for (row, end) in self.leases.take_ended() {
             self.record(row, end);
         }
+        // Preparing a connection for one round takes more transactions than the round does.
+        let cx = Arc::clone(&self.dispatcher.cx);
+        if !self.dispatcher.due.has_stored()
+            && let Some((slot, mut session)) = cx.sessions.try_borrow()
+        {
+            let written = self.write(&mut session).await;
+            cx.sessions
+                .release(slot, written.is_ok().then_some(session));
+            return written;
+        }
         let mut session = match self.session.take() {
             Some(session) => session,
             None => {
@@ -181,26 +191,7 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 self.dispatcher.cx.open_session().await?
             }
         };
-        // Renew first, so that a process that was stalled does not reap its own leases.
-        with_timeout(
-            STATEMENT_LIMIT,
-            "renewing leases",
-            self.end_and_renew(&mut session),
-        )
-        .await?;
-        if self.dispatcher.due.has_stale.take() {
-            let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(&mut session)).await;
-            unless_busy(reaped, &mut session, &self.dispatcher.due).await?;
-        }
-        for lane in 0..self.dispatcher.due.lanes.len() {
-            with_timeout(STATEMENT_LIMIT, "leasing", self.fill(&mut session, lane)).await?;
-        }
-        while let Some((consumer, finished)) = self.finished.pop_first() {
-            let advancing = self.advance_keys(&mut session, consumer, &finished);
-            let advanced =
-                with_timeout(STATEMENT_LIMIT, "advancing ordering keys", advancing).await;
-            unless_busy(advanced, &mut session, &self.dispatcher.due).await?;
-        }
+        self.write(&mut session).await?;
         if self.dispatcher.due.has_stored() && self.release_at.is_none_or(|at| at > Instant::now())
         {
             // A new session is in a transaction until its first use, which this round may not have made.
@@ -208,6 +199,30 @@ impl<Db: InboxDatabase> Leaser<Db> {
             self.session = Some(session);
         } else {
             let _ = timeout(STATEMENT_LIMIT, session.release()).await;
+        }
+        Ok(())
+    }
+
+    async fn write(&mut self, session: &mut Session<Db>) -> sqlx::Result<()> {
+        // Renew first, so that a process that was stalled does not reap its own leases.
+        with_timeout(
+            STATEMENT_LIMIT,
+            "renewing leases",
+            self.end_and_renew(session),
+        )
+        .await?;
+        if self.dispatcher.due.has_stale.take() {
+            let reaped = with_timeout(STATEMENT_LIMIT, "reaping", self.reap(session)).await;
+            unless_busy(reaped, session, &self.dispatcher.due).await?;
+        }
+        for lane in 0..self.dispatcher.due.lanes.len() {
+            with_timeout(STATEMENT_LIMIT, "leasing", self.fill(session, lane)).await?;
+        }
+        while let Some((consumer, finished)) = self.finished.pop_first() {
+            let advancing = self.advance_keys(session, consumer, &finished);
+            let advanced =
+                with_timeout(STATEMENT_LIMIT, "advancing ordering keys", advancing).await;
+            unless_busy(advanced, session, &self.dispatcher.due).await?;
         }
         Ok(())
     }

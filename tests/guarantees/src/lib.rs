@@ -60,7 +60,7 @@ mod waiting;
 #[cfg(feature = "servers")]
 pub use database::mysql_pool;
 pub use database::{
-    DROP_INBOX_TABLES, Sandbox, TestDatabase, sqlite_pool, with_placeholders, workers,
+    DROP_INBOX_TABLES, FORMAT, Sandbox, TestDatabase, sqlite_pool, with_placeholders, workers,
 };
 #[cfg(feature = "servers")]
 pub use environment::environment;

@@ -8,7 +8,7 @@ use inbox_runtime::admin::{DeadLetterReason, Filter, WaitingState};
 use inbox_runtime::config::parse_duration;
 use inbox_runtime::schema::Tables;
 
-use crate::moment::Moment;
+use crate::moment::{Moment, timestamp};
 use crate::queries::{OUTBOX_STATES, paged, waiting_state};
 
 /// Inspects and repairs an inbox through its database. Start with `inbox status`.
@@ -123,6 +123,17 @@ pub(super) enum CliCommand {
     /// Move a consumer to partitioned claims, and create partitions (PostgreSQL only)
     #[command(subcommand)]
     Partitions(Partitions),
+    /// List the schedules, and run one now or for a tick that was skipped
+    #[command(subcommand)]
+    Schedules(Schedules),
+    /// End the wait that a service has asked a rate limit for
+    EndHold {
+        /// The name of the rate limit
+        limit: String,
+        /// The key that is held, if the steps have one
+        #[arg(long)]
+        key: Option<String>,
+    },
     /// Clear a source's alert for missed messages, after the producer has resent them
     ClearMissed { source: String },
     /// Let a source open although its position at the broker does not fit the claims
@@ -202,6 +213,22 @@ pub(super) enum Consumers {
     ResetRetention { consumer: String },
     /// Reduce a consumer's recorded standbys to those that its running processes require
     ResetDurability { consumer: String },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Schedules {
+    /// List each consumer's schedules, with their last ticks
+    List,
+    /// Run a consumer's schedule now, in addition to its ticks
+    Run {
+        consumer: String,
+        /// The name of the schedule, as `inbox schedules list` shows it
+        #[arg(value_name = "SCHEDULE")]
+        name: String,
+        /// Instead, run the tick that was skipped at this time, such as 2026-12-24T02:00Z. It cannot run twice
+        #[arg(long, value_name = "TIME", value_parser = timestamp)]
+        at: Option<SystemTime>,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -731,13 +758,6 @@ fn duration(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Rejects an age, because an operator who means "an hour from now" by `1h` would have messages applied twice.
-fn timestamp(text: &str) -> Result<SystemTime, &'static str> {
-    match text.parse() {
-        Ok(Moment::At(time)) => Ok(time),
-        _ => Err("expected a timestamp with a time zone, such as 2026-12-24T02:00Z"),
-    }
-}
-
 fn dead_letter_id(text: &str) -> Result<i64, &'static str> {
     let id = text.trim_start_matches('#').parse();
     id.or(Err(

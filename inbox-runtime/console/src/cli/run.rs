@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 
 use super::arguments::{
     Blocked, CliCommand, Consumers, DeadLetters, Ids, Options, Outbox, Partitions, Processed,
-    Waiting,
+    Schedules, Waiting,
 };
 use super::output::{Output, confirm, print_error, write};
 use super::status::{Overview, show_consumer};
@@ -290,6 +290,15 @@ impl<Db: InboxDatabase> Run<'_, Db> {
 
                 return Ok(true);
             }
+            CliCommand::Schedules(Schedules::List) => {
+                let schedules = admin.schedules().await?;
+                output.list("schedules", &schedules, &tables::schedules(&schedules));
+                return Ok(true);
+            }
+            CliCommand::Schedules(Schedules::Run { consumer, name, at }) => {
+                Action::RunSchedule { consumer, name, at }
+            }
+            CliCommand::EndHold { limit, key } => Action::EndHold { limit, key },
             CliCommand::Size => return self.size().await,
             CliCommand::DeadLetters(DeadLetters::Replay { target, force }) => match target.all {
                 false if force => {
@@ -604,7 +613,9 @@ impl<Db: InboxDatabase> Run<'_, Db> {
         let outcome = action.run(&admin.as_operator(&by), show_progress).await;
         bar.finish_and_clear();
         let outcome = outcome?;
-        output.print(&format!("Done: {}.", format::line(&outcome.text)));
+        let is_partial = matches!(action, Action::Rerun { .. }) && !outcome.errors.is_empty();
+        let done = if is_partial { "Partly done" } else { "Done" };
+        output.print(&format!("{done}: {}.", format::line(&outcome.text)));
         output.print(&format!("Installation: {installation}"));
         if let Action::Rows(RowAction::Replay | RowAction::ForceReplay { .. }, ids) = &action
             && let Some(id) = ids.first()

@@ -50,6 +50,7 @@ impl Overview {
             tables::sources(&status),
             tables::unfinished(&status.unfinished),
             tables::rate_limits(&status),
+            tables::holds(&status),
             tables::ignored(&status),
             tables::rejected(&status),
             tables::unused_subscriptions(&status),
@@ -99,6 +100,7 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
         tables::handlers(&consumer),
         tables::sources(&status),
         tables::rate_limits(&status),
+        tables::holds(&status),
         timeline(&history),
         tables::causes(&causes),
         tables::blocked(&blocked),
@@ -124,6 +126,8 @@ pub(super) async fn show_consumer<Db: InboxDatabase>(
     output.value("record", settings);
     output.value("sources", status.sources);
     output.value("rate_limits", status.rate_limits);
+    output.value("limits", status.limits);
+    output.value("holds", status.holds);
     output.value("history", history);
     output.value("causes", causes);
     output.value("blocked", blocked);

@@ -19,6 +19,7 @@ enum Page {
     Waiting,
     Outbox,
     Consumer,
+    Overview,
     System,
     /// The system page without a filter.
     AllProcesses,
@@ -45,6 +46,7 @@ impl Page {
             | K::ClaimWithoutPartition
             | K::SchemaMismatch
             | K::HandlerFault => Self::Consumer,
+            K::Throttled => Self::Overview,
             K::SourceDown
             | K::MessagesMissed
             | K::TransformFailed
@@ -88,6 +90,7 @@ fn page_for(alert: &Alert, status: &Status) -> Params {
         Page::Causes => page("causes", &subject),
         Page::Waiting => page("waiting", &[("consumer", consumer)]),
         Page::Outbox => page("outbox", &[]),
+        Page::Overview => page("overview", &[]),
         // Closing the breaker of any consumer of a source also releases that source.
         Page::Consumer => match consumer.or_else(|| status.sources.get(source?)?.consumers.first())
         {

@@ -65,6 +65,7 @@ pub(super) async fn consumer<Db: InboxDatabase>(
         links(admin, status, name).await?,
         history(admin, request, name).await?,
     );
+    let schedules = schedules(admin, request, name).await?;
     let content = html! {
         div.consumer {
             div.heading {
@@ -83,12 +84,44 @@ pub(super) async fn consumer<Db: InboxDatabase>(
             (section_if_any(&tables::subscriptions(status, &consumer)))
             (section_if_any(&tables::sources(status)))
             (section_if_any(&tables::rate_limits(status)))
+            (section_if_any(&tables::holds(status)))
+            (schedules)
             (section_if_any(&tables::processes(status).without("sources up")))
             h2 { "Settings" }
             (record(&tables::consumer_records(&[found])))
         }
     };
     Ok((line(name), content))
+}
+
+/// Lists the consumer's schedules, each with a form that runs it.
+async fn schedules<Db: InboxDatabase>(
+    admin: &Admin<Db>,
+    request: &PageRequest<'_>,
+    consumer: &str,
+) -> Result<Html, PageError> {
+    let mut schedules = admin.schedules().await?;
+    schedules.retain(|it| it.consumer == consumer);
+    let list = tables::schedules(&schedules).without("consumer");
+    let form = |row: usize| {
+        html! {
+            @if let Some(token) = request.token {
+                form method="post" {
+                    input type="hidden" name="token" value=(token);
+                    input type="hidden" name="target" value=(consumer);
+                    input type="hidden" name="schedule" value=(schedules[row].name);
+                    input name="at" size="26" placeholder="Now, or a skipped tick's time" aria-label="The time of a skipped tick, or nothing for now";
+                    " " button name="action" value="run-schedule" { "Run…" }
+                }
+            }
+        }
+    };
+    Ok(html! {
+        @if !schedules.is_empty() {
+            h2 { (list.title) }
+            (table(&list, form))
+        }
+    })
 }
 
 fn whole(value: &Cell) -> Html {

@@ -47,6 +47,7 @@ pub(super) async fn overview<Db: InboxDatabase>(
         @if !charts.is_empty() { (legend()) }
         (section_if_any(&tables::sources(status)))
         (section_if_any(&tables::rate_limits(status)))
+        (section_if_any(&tables::holds(status)))
         (section_if_any(&tables::ignored(status)))
         (section_if_any(&tables::rejected(status)))
         (section_if_any(&tables::audit_log(&changes)))

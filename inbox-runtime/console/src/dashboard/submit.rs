@@ -16,6 +16,7 @@ use crate::action::Action;
 use crate::format::line;
 use crate::found;
 use crate::listed::Listed;
+use crate::moment::timestamp;
 use crate::rows::RowAction;
 
 /// How long the browser waits for an action. A slower one continues in the background.
@@ -159,6 +160,19 @@ fn action(form: &Params) -> Result<Action, PageError> {
         (Some("resume-consumer"), Some(name)) => Ok(Action::ResumeConsumer(name)),
         (Some("clear-missed"), Some(source)) => Ok(Action::ClearMissed(source)),
         (Some("close-breaker"), Some(name)) => Ok(Action::CloseBreaker(name)),
+        (Some("run-schedule"), Some(consumer)) => {
+            let at = form.get("at").map(str::trim).filter(|it| !it.is_empty());
+            let at = at.map(|text| {
+                timestamp(text)
+                    .map_err(|why| PageError(StatusCode::BAD_REQUEST, format!("{text:?}: {why}")))
+            });
+            let name = form.get("schedule").unwrap_or_default().to_owned();
+            Ok(Action::RunSchedule {
+                consumer,
+                name,
+                at: at.transpose()?,
+            })
+        }
         (Some("outbox-cancel-resend"), None) => Ok(Action::CancelResend(None)),
         _ => message_action(form),
     }

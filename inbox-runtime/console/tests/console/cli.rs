@@ -232,7 +232,7 @@ on_each_database_tiered!(
         let error = inbox(url, &rerun, 2).await;
         assert!(error.contains("is taken by another action"), "{error}");
         let inline = "processed rerun --consumer billing --since 2020-01-01T00:00Z --rerun-id t-8 --reason vat --yes";
-        let done = inbox(url, inline, 0).await;
+        let done = inbox(url, inline, 1).await;
         assert!(
             done.contains(r#"queued 0 messages; only handlers with `mode = "stored"`"#),
             "{done}"

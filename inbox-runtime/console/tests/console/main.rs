@@ -15,8 +15,10 @@ mod incident;
 mod paging;
 mod partitions;
 mod pooler;
+mod rate_limits;
 mod repair;
 mod results;
+mod schedules;
 mod scripts;
 mod tenants;
 

@@ -1,5 +1,6 @@
 //! The public methods for waiting, blocked and processed messages. Reruns are in `rerun.rs`.
 
+mod reach;
 mod rerun;
 
 use super::audit::{MAX_NAMED, one_message, some_messages};
@@ -11,6 +12,7 @@ use crate::db::{
     BlockedKey, InboxDatabase, ProcessedEntry, ReassignReport, Reassignment, Scan, WaitingDetails,
     WaitingEntry, WaitingId, WaitingState,
 };
+pub use reach::Unreachable;
 pub use rerun::RerunReport;
 
 /// The filter conditions that select waiting messages.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::reach::Unreachable;
 use super::{Messages, PROCESSED};
 use crate::admin::transaction::{BATCH_PAUSE, commit};
 use crate::admin::validate::{
@@ -31,14 +32,16 @@ pub struct RerunReport {
     pub queued: u64,
     /// The totals of all calls with this rerun id.
     pub record: RerunRecord,
+    /// The matching messages that are no longer retained. If there are any, the rerun is incomplete.
+    pub unreachable: Option<Unreachable>,
 }
 
 impl<Db: InboxDatabase, R: Role> Messages<Db, R> {
     /// Queues processed messages again, so that their handler runs **a second time**.
     ///
     /// Only stored mode retains processed messages. Returns when all of them are queued, and calls `progress` after
-    /// each batch. The filter supports `consumer`, `tenant`, `message_type`, `message_ids`, `since`, `until` and
-    /// `as_of`.
+    /// each batch. The report says whether the purge has left any [unreachable](Self::unreachable). The filter supports
+    /// `consumer`, `tenant`, `message_type`, `message_ids`, `since`, `until` and `as_of`.
     ///
     /// Each message is queued only once per rerun id, so it is safe to repeat the call. Messages that were processed
     /// after the first call began are not included.
@@ -130,13 +133,18 @@ impl<Db: InboxDatabase, R: CanChange> Messages<Db, R> {
             .read_messages(|rows, _| Box::pin(rows.measure(&mut scan)))
             .await?;
 
+        let unreachable = self.unreachable(filter).await?;
         let (mut queued, mut outdated) = (0, None);
         loop {
             if let Some(record) = record.take_if(|record| record.finished_at.is_some()) {
                 let RerunRequest { id, reason } = request;
                 let by = admin.role.name();
                 tracing::info!(rerun = id, by, reason, queued, "a rerun has finished");
-                return Ok(RerunReport { queued, record });
+                return Ok(RerunReport {
+                    queued,
+                    record,
+                    unreachable,
+                });
             }
             // Read before the transaction, so that no lock is held during the search.
             let batch = admin
@@ -152,16 +160,16 @@ impl<Db: InboxDatabase, R: CanChange> Messages<Db, R> {
                     &batch,
                 ))
             });
-            let Some(report) = queueing.await? else {
+            let Some((count, latest)) = queueing.await? else {
                 if outdated.as_ref() == Some(&batch) {
                     return Err(AdminError::busy(subject, None));
                 }
                 outdated = Some(batch);
                 continue;
             };
-            queued += report.queued;
-            scan.continue_rerun(&report.record);
-            let done = record.insert(report.record).messages;
+            queued += count;
+            scan.continue_rerun(&latest);
+            let done = record.insert(latest).messages;
             if !batch.is_empty() {
                 progress(Progress { done, total });
             }
@@ -171,7 +179,8 @@ impl<Db: InboxDatabase, R: CanChange> Messages<Db, R> {
         }
     }
 
-    /// Queues the next batch after the position in `seen`. An empty batch finishes the rerun.
+    /// Queues the next batch after the position in `seen`. An empty batch finishes the rerun. Returns the
+    /// number of queued messages, and the new record.
     ///
     /// Returns `None` if the purge or another rerun took one of the rows. The caller must then read the batch again.
     async fn queue_batch(
@@ -182,7 +191,7 @@ impl<Db: InboxDatabase, R: CanChange> Messages<Db, R> {
         request: RerunRequest<'_>,
         seen: Option<&RerunRecord>,
         batch: &[RowKey],
-    ) -> Result<Option<RerunReport>, AdminError> {
+    ) -> Result<Option<(u64, RerunRecord)>, AdminError> {
         self.admin.begin(session).await?;
         let by = self.admin.role.name();
         let record = session.messages().lock_rerun(request, by, filter).await?;
@@ -194,15 +203,14 @@ impl<Db: InboxDatabase, R: CanChange> Messages<Db, R> {
         check_same_filter(&record, filter)?;
         let is_overtaken = record.messages != seen.map_or(0, |seen| seen.messages);
         if is_overtaken || record.finished_at.is_some() {
-            return Ok(Some(RerunReport { queued: 0, record }));
+            return Ok(Some((0, record)));
         }
         if !session.messages().requeue_done(batch, request.id).await? {
             return Ok(None);
         }
         let record = session.messages().advance_rerun(&record, batch).await?;
         commit(session, subject).await?;
-        let queued = batch.len() as u64;
-        Ok(Some(RerunReport { queued, record }))
+        Ok(Some((batch.len() as u64, record)))
     }
 }
 
@@ -225,6 +233,8 @@ impl fmt::Display for RerunReport {
             ),
             0 => Ok(()),
             before => write!(f, " (earlier calls queued {before})"),
-        }
+        }?;
+        self.unreachable
+            .map_or(Ok(()), |missing| write!(f, "; {missing}"))
     }
 }

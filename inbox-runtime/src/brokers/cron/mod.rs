@@ -11,7 +11,7 @@ mod schedule;
 mod source;
 
 pub use message::Tick;
-#[cfg(feature = "testing")]
+#[cfg(any(feature = "admin", feature = "testing"))]
 pub(crate) use message::envelope as tick_envelope;
 pub use source::Cron;
 pub(crate) use source::Resume;

@@ -145,6 +145,22 @@ impl Cron {
         before.and_then(|it| self.schedule().ok()?.after(it)) == timestamp(time)
     }
 
+    /// Returns the first tick after `time`.
+    pub(crate) fn tick_after(&self, time: SystemTime) -> Option<SystemTime> {
+        self.schedule()
+            .ok()?
+            .after(timestamp(time)?)?
+            .try_into()
+            .ok()
+    }
+
+    /// Reads a [`form`](Self::form). Neither part depends on its case.
+    #[cfg(feature = "admin")]
+    pub(crate) fn of_form(name: &str, form: &str) -> Option<Self> {
+        let (expression, zone) = form.rsplit_once(' ')?;
+        Some(Self::new(name, expression).time_zone(zone))
+    }
+
     pub(crate) fn resumed(&self, resume: Resume) -> Self {
         Self {
             resume: Some(resume),
@@ -157,7 +173,7 @@ impl Cron {
     }
 
     /// Returns how late a tick may be.
-    fn reach(&self) -> Duration {
+    pub(crate) fn reach(&self) -> Duration {
         self.catch_up
             .or(self.resume.map(|it| it.reach))
             .unwrap_or(Duration::MAX)
@@ -242,8 +258,8 @@ impl Source for Cron {
                 format!("catch_up({it:?})")
             });
         let description = format!(
-            "the tick at {last} was not processed, and is older than {limit}; to run it and any earlier ticks, \
-             start once with a longer `catch_up` (see \"Moving a source back\" in the guide)"
+            "the tick at {last} was not processed, and is older than {limit}; to run it or an earlier one, \
+             use `inbox schedules run` with `--at`"
         );
         let mut gap = Gap::new(&self.name, last.as_second(), description);
         gap.last = Some(envelope(&self.name, last));

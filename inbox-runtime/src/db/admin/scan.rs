@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::db::driver::dialect::Dialect;
+use crate::db::driver::dialect::{Dialect, count_up_to};
 use crate::db::driver::query::{Query, Row};
 use crate::db::driver::time::microseconds;
 use crate::db::tables::erase::IS_NOT_ERASED;
@@ -114,6 +114,42 @@ pub struct ProcessedEntry {
 
 /// These methods take no locks.
 impl<Db: Dialect> StoredRows<'_, Db> {
+    /// Counts a consumer's matching claims whose messages are not retained, up to `max`.
+    pub(crate) async fn count_not_retained(
+        &mut self,
+        filter: &Filter,
+        consumer: &str,
+        max: u64,
+    ) -> sqlx::Result<u64> {
+        let mut conditions = format!(
+            "consumer_name = {}{}",
+            Db::text_literal(consumer),
+            filter.period::<Db>("received_at")
+        );
+        if let Some(time) = filter.as_of {
+            conditions += &format!(
+                " AND {} <= {}",
+                Db::epoch_microseconds("received_at"),
+                microseconds(time)
+            );
+        }
+        let partitioned = Db::HAS_PARTITIONS.then_some(&self.tables.partitioned);
+        let mut count = 0_u64;
+        for claims in [&self.tables.processed].into_iter().chain(partitioned) {
+            let select = filter.query::<Db>(Db::TENANT_OF_ID, |matches| {
+                let rows = format!(
+                    "{claims} AS claim WHERE {conditions}{matches} AND (SELECT 1 FROM {} AS kept \
+                     WHERE kept.message_id = claim.message_id AND kept.consumer_name = claim.consumer_name \
+                     AND is_stored < {PARKED_IN_ORDER} AND {IS_NOT_ERASED}) IS NULL",
+                    self.table
+                );
+                format!("SELECT {}", count_up_to(max, &rows))
+            });
+            count += select.uncached().one(self.conn).await?.integer::<u64>(0)?;
+        }
+        Ok(count.min(max))
+    }
+
     /// Counts the rows of a scan, and makes the last of them its end, so that new messages do not prolong it.
     pub(crate) async fn measure(&mut self, scan: &mut Scan<'_>) -> sqlx::Result<u64> {
         let row = scan

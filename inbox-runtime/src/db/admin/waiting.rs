@@ -11,7 +11,6 @@ use crate::db::driver::table_names::TableNames;
 use crate::db::driver::time::microseconds;
 use crate::db::tables::claim::{ClaimKey, KEY_COLUMNS};
 use crate::db::tables::filter::Filter;
-use crate::db::tables::rate_limits::RateLimitRows;
 use crate::db::tables::steps::begun_steps;
 use crate::db::tables::stored::Subscriptions;
 use crate::db::tables::stored::heads::{is_blocked, select_retrying};
@@ -338,7 +337,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     ) -> sqlx::Result<(usize, Option<i64>)> {
         let select = query::<Db>(self.tables, filter, |matches| {
             format!(
-                "SELECT id, consumer_name FROM {} WHERE {}{matches} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
+                "SELECT id FROM {} WHERE {}{matches} AND id > {after} ORDER BY id LIMIT {BATCH_SIZE}",
                 self.table,
                 is_delayed::<Db>(filter),
             )
@@ -354,15 +353,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
             "next_attempt_at = {now}, not_before = CASE WHEN not_before > {now} THEN {now} ELSE not_before END, \
              requested_until = CASE WHEN requested_until > {now} THEN {now} ELSE requested_until END"
         );
-        let consumers = rows
-            .iter()
-            .map(|row| row.text(1))
-            .collect::<Result<_, _>>()?;
         let rows = only_if(&has_id(ids), &is_delayed::<Db>(filter));
-        let changed = self.update(&due, &rows).await?;
-        // Messages that wait for a rate limit would otherwise queue up behind their own old places.
-        let mut limits = RateLimitRows::<Db>::new(self.conn, self.statements);
-        limits.restart(&consumers).await?;
-        Ok((changed, last))
+        Ok((self.update(&due, &rows).await?, last))
     }
 }

@@ -23,6 +23,8 @@ pub(crate) struct TableNames {
     pub(in crate::db) namespace: String,
     pub(in crate::db) builds: String,
     pub(in crate::db) positions: String,
+    pub(in crate::db) limits: String,
+    pub(in crate::db) limit_waits: String,
     /// If the claims are distributed: the function that returns the value of their `tenant` column for a message id.
     pub(in crate::db) tenant: Option<String>,
     /// The unquoted names, with the resolved schema.
@@ -50,6 +52,8 @@ impl TableNames {
             namespace: qualified(TableKind::Namespace),
             builds: qualified(TableKind::Builds),
             positions: qualified(TableKind::Positions),
+            limits: qualified(TableKind::Limits),
+            limit_waits: qualified(TableKind::LimitWaits),
             tenant: None,
             plain,
         }

@@ -254,7 +254,7 @@ pub(super) fn delete_by_key(table: &str, indexes: &str, key: &[&str], rows: &[St
 
 /// Formats bytes as a hex literal.
 pub(super) fn binary(bytes: impl AsRef<[u8]>) -> String {
-    format!("X'{}'", hex::encode(bytes.as_ref()))
+    MySql::bytes_literal(bytes.as_ref())
 }
 
 /// Formats a setting's value as a string literal.

@@ -15,6 +15,7 @@ use crate::db::startup::schema::Catalog as _;
 pub(super) const FILES: Files = [
     include_str!("../../../migrations/mysql/0001_inbox.sql"),
     include_str!("../../../migrations/mysql/0002_builds.sql"),
+    include_str!("../../../migrations/mysql/0003_limits.sql"),
 ];
 
 /// How many seconds a migration waits for another one.

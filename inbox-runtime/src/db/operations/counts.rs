@@ -12,8 +12,8 @@ use crate::db::database::Storage;
 use crate::db::driver::dialect::{Dialect, count_up_to};
 use crate::db::driver::query::{all_rows, one_row, run};
 use crate::db::driver::table_names::TableNames;
+use crate::db::tables::limits::{LimitRows, RateLimitHold, RateLimitWait};
 use crate::db::tables::outbox::{OutboxRows, OutboxSize};
-use crate::db::tables::rate_limits::{RateLimitRows, RateLimitWait};
 use crate::db::tables::reports::{Report, ReportRows};
 use crate::db::tables::stored::heads::{followers, select_retrying};
 use crate::db::tables::stored::{OldestRows, StoredRows};
@@ -119,6 +119,8 @@ pub(crate) struct RowCounts {
     /// The most messages come first.
     #[serde(default)]
     pub(crate) rate_limits: Vec<RateLimitWait>,
+    #[serde(default)]
+    pub(crate) holds: Vec<RateLimitHold>,
 }
 
 impl Report for RowCounts {
@@ -150,14 +152,13 @@ impl RowCounts {
         let mut active = active_consumers::<Db>(conn, statements).await?;
         let oldest = oldest::<Db>(conn, statements, &active, counted_at).await?;
         active.extend(dead_heads.iter().filter_map(|it| it.consumer.clone()));
-        let rate_limits = RateLimitRows::<Db>::new(conn, statements)
-            .waits(MAX_COUNT)
-            .await?;
+        let mut limits = LimitRows::<Db>::new(conn, statements);
+        let (rate_limits, holds) = (limits.waits(MAX_COUNT).await?, limits.holds().await?);
         let (mut backlogs, mut blocked_keys) =
             (IndexMap::new(), dead_heads.iter().map(|it| it.count).sum());
         for consumer in recorded::<Db>(conn, tables, active).await? {
             let (mut backlog, retrying_heads) = backlog::<Db>(conn, tables, &consumer).await?;
-            if let Some(limited) = rate_limits.iter().find(|it| it.consumer == consumer) {
+            for limited in rate_limits.iter().filter(|it| it.consumer == consumer) {
                 backlog.due = MAX_COUNT.min(backlog.due + limited.messages);
             }
             backlogs.insert(consumer, backlog);
@@ -178,6 +179,7 @@ impl RowCounts {
             unrouted_sources,
             oldest,
             rate_limits,
+            holds,
         })
     }
 

@@ -11,10 +11,8 @@ use crate::db::driver::query::{Query, all_rows, one_row, run};
 use crate::db::driver::rows::rows;
 use crate::db::driver::table_names::TableNames;
 use crate::db::tables::claim::{self, ClaimKey};
-use crate::db::tables::reports::Report as _;
 use crate::db::values::dead_letter::DeadLetterReason;
 use crate::db::values::letter_status::{IS_BLOCKING, IS_OPEN_LETTER};
-use crate::db::values::permits::Permits;
 use crate::db::values::status::MessageStatus::{Done, Pending};
 
 rows! {
@@ -153,6 +151,18 @@ impl<Db: Dialect> TestRows<'_, Db> {
     /// a row with the database's clock.
     pub(crate) async fn age(&mut self, time: Duration) -> sqlx::Result<()> {
         let tables = self.tables;
+        for (table, columns) in [
+            (
+                &tables.limits,
+                &["written_at", "turn_after", "held_until", "expires_at"][..],
+            ),
+            (&tables.limit_waits, &["place", "written_at", "due_at"]),
+        ] {
+            let changes = list(columns, |column| {
+                format!("{column} = {column} - {}", time.as_micros())
+            });
+            run::<Db>(self.conn, format!("UPDATE {table} SET {changes}")).await?;
+        }
         // Update the messages last, because they may run as soon as they are due.
         for (table, columns) in [
             (&tables.attempts, &["first_failed_at", "last_failed_at"][..]),
@@ -176,12 +186,16 @@ impl<Db: Dialect> TestRows<'_, Db> {
 
     /// Makes a permit of each rate limit available.
     pub(crate) async fn forget_rate_limits(&mut self) -> sqlx::Result<()> {
-        let delete = format!(
-            "DELETE FROM {} WHERE kind = '{}'",
-            self.tables.reports,
-            Permits::KIND
+        let TableNames {
+            limits,
+            limit_waits,
+            reports,
+            ..
+        } = self.tables;
+        let deletes = format!(
+            "DELETE FROM {limits}; DELETE FROM {limit_waits}; DELETE FROM {reports} WHERE kind = 'rate_limit'"
         );
-        run::<Db>(self.conn, delete).await
+        run::<Db>(self.conn, deletes).await
     }
 
     /// Expires all leases, such as those that a crashed process left.

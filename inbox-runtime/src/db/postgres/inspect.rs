@@ -225,7 +225,8 @@ impl Found<'_> {
             true => String::new(),
             false => files.template("guard_session")?.text(),
         };
-        let probe = steps::probe_of_asked(&SharedSql::load(&files)?);
+        let shared_sql = SharedSql::load(&files)?;
+        let probe = steps::probe_of_asked(&shared_sql);
         let as_inbox = format!(", {}", files.template("as_inbox")?.text());
         let files = files
             .with("first_row", &first_row)
@@ -236,7 +237,7 @@ impl Found<'_> {
         Ok(Statements {
             sql: PostgresSql::load(&files)?,
             fence_for_leases,
-            shared_sql: SharedSql::load(&files)?,
+            shared_sql,
             citus: self.has_citus.then(|| Citus::load(&files)).transpose()?,
             tables: names.clone(),
             set_for_worker,

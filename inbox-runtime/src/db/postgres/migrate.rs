@@ -17,6 +17,7 @@ use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 pub(super) const FILES: Files = [
     include_str!("../../../migrations/postgres/0001_inbox.sql"),
     include_str!("../../../migrations/postgres/0002_builds.sql"),
+    include_str!("../../../migrations/postgres/0003_limits.sql"),
 ];
 
 /// All inboxes of a database share this lock, because they may create the same schema. The key is "inbox" in ASCII.

@@ -25,6 +25,7 @@ use crate::db::startup::migrate::{Files, MigrationError, apply, pending};
 const FILES: Files = [
     include_str!("../../../migrations/sqlite/0001_inbox.sql"),
     include_str!("../../../migrations/sqlite/0002_builds.sql"),
+    include_str!("../../../migrations/sqlite/0003_limits.sql"),
 ];
 
 impl InboxDatabase for Sqlite {}

@@ -6,7 +6,7 @@ use crate::db::driver::dialect::Dialect;
 use crate::db::driver::query::one_row;
 
 /// The migrations, oldest first. Each database has a file for each.
-pub(super) const MIGRATIONS: [&str; 2] = ["inbox", "builds"];
+pub(super) const MIGRATIONS: [&str; 3] = ["inbox", "builds", "limits"];
 
 pub(super) const VERSION: i64 = MIGRATIONS.len() as i64;
 

@@ -536,6 +536,12 @@ impl Filter {
         self.limit.unwrap_or(50).clamp(1, 1000)
     }
 
+    /// Returns `true` if it selects by period, and that begins before `time`.
+    #[cfg(feature = "admin")]
+    pub(crate) fn reaches_before(&self, time: SystemTime) -> bool {
+        self.message_ids.is_none() && self.since < Some(time)
+    }
+
     /// Returns the conditions that `column` is between `since` and `until`, each preceded by ` AND `.
     pub(in crate::db) fn period<Db: Dialect>(&self, column: &str) -> String {
         let (column, mut conditions) = (Db::epoch_microseconds(column), String::new());

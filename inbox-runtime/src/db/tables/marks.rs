@@ -19,6 +19,8 @@ pub(crate) struct Marks {
     pub(crate) partitions: BTreeMap<String, LogMark>,
     /// By their expression and time zone.
     pub(crate) schedules: BTreeMap<String, ScheduleMark>,
+    /// The ticks that were too old to send when the schedule last resumed after any.
+    pub(crate) skipped: Option<SkippedTicks>,
     /// Set by an operator. The next check takes the broker's positions as they are.
     pub(crate) is_accepted: bool,
     #[serde(flatten)]
@@ -42,6 +44,14 @@ pub(crate) struct LogMark {
 pub(crate) struct ScheduleMark {
     /// It has no ticks up to this time.
     pub(crate) since: SystemTime,
+    pub(crate) seen_at: SystemTime,
+}
+
+/// A period whose ticks had no claims at the time `seen_at`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SkippedTicks {
+    pub(crate) after: SystemTime,
+    pub(crate) until: SystemTime,
     pub(crate) seen_at: SystemTime,
 }
 

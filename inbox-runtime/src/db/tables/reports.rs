@@ -75,27 +75,6 @@ impl<Db: Dialect> ReportRows<'_, Db> {
             .await
     }
 
-    /// Replaces an existing report with one that describes the state at `time`.
-    pub(super) async fn update_as_of<R: Report + Sync>(
-        &mut self,
-        name: &str,
-        report: &R,
-        time: SystemTime,
-    ) -> sqlx::Result<()> {
-        let update = Query::<Db>::new(format!(
-            "UPDATE {} SET report = $3, written_at = {} WHERE kind = $1 AND name = $2",
-            self.table,
-            Db::from_epoch("$4"),
-        ));
-        let json = to_json(report)?;
-        let update = update
-            .id(R::KIND)
-            .id(name)
-            .text(&*json)
-            .integer(microseconds(time));
-        update.execute(self.conn).await.map(drop)
-    }
-
     /// Returns `true` to exactly one caller when a report is missing or expired. That caller must renew it.
     pub(crate) async fn take_turn<R: Report>(
         &mut self,

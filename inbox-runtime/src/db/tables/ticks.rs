@@ -44,12 +44,12 @@ pub(in crate::db) async fn last_ticks<Db: Dialect>(
 
 #[cfg(feature = "cron")]
 impl<Db: Dialect> super::consumers::ConsumerRows<'_, Db> {
-    /// Returns the times in the ids of the last ticks that a consumer has processed from the schedule `name`.
-    pub(crate) async fn last_ticks_of(
+    /// Returns the last tick that a consumer has processed from the schedule `name`.
+    pub(crate) async fn last_tick_of(
         &mut self,
         row: &super::consumers::ConsumerRow,
         name: &str,
-    ) -> sqlx::Result<Vec<String>> {
+    ) -> sqlx::Result<Option<std::time::SystemTime>> {
         // No index finds an id in the partitions. Ticks that are rarer than this are cheap to send again.
         const SEARCHED_CLAIMS: u32 = 100_000;
         let recent = row.partitioned_from.map(|_| {
@@ -73,7 +73,11 @@ impl<Db: Dialect> super::consumers::ConsumerRows<'_, Db> {
                     .to_owned(),
             )
         };
-        Ok(ticks.into_iter().filter_map(time).collect())
+        let times = ticks
+            .into_iter()
+            .filter_map(time)
+            .filter_map(|it| it.parse::<jiff::Timestamp>().ok());
+        Ok(times.max().and_then(|it| it.try_into().ok()))
     }
 }
 
@@ -86,14 +90,34 @@ pub(in crate::db) fn and_is_none_of<Db: Dialect>(ticks: &[LastTick]) -> String {
     format!(" AND message_id NOT IN ({ids})")
 }
 
-fn prefixes(id_rules: &str) -> BTreeSet<String> {
+/// A schedule in a consumer's id rules.
+pub(crate) struct RecordedSchedule {
+    #[cfg(all(feature = "cron", feature = "admin"))]
+    pub(crate) source: String,
+    pub(crate) name: String,
+    /// What precedes the name in its ids.
+    pub(crate) scope: String,
+}
+
+pub(crate) fn schedules_in(id_rules: &str) -> Vec<RecordedSchedule> {
     let items: Vec<Value> = serde_json::from_str(id_rules).unwrap_or_default();
-    let prefix = |rule: &Value| {
-        let schedule = rule.get("id")?.as_str()?.strip_prefix("tick:")?;
-        Some(match rule.get("scope").and_then(Value::as_str) {
-            Some(scope) => format!("{scope}/{schedule}@"),
-            None => format!("{schedule}@"),
+    let schedule = |rule: &Value| {
+        let text = |name| rule.get(name).and_then(Value::as_str);
+        Some(RecordedSchedule {
+            #[cfg(all(feature = "cron", feature = "admin"))]
+            source: text("source")?.to_owned(),
+            name: text("id")?.strip_prefix("tick:")?.to_owned(),
+            scope: text("scope")
+                .map(|scope| format!("{scope}/"))
+                .unwrap_or_default(),
         })
     };
-    items.iter().filter_map(prefix).collect()
+    items.iter().filter_map(schedule).collect()
+}
+
+fn prefixes(id_rules: &str) -> BTreeSet<String> {
+    let schedules = schedules_in(id_rules).into_iter();
+    schedules
+        .map(|it| format!("{}{}@", it.scope, it.name))
+        .collect()
 }

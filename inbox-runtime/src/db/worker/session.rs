@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{
-    Cause, ConsumerName, ErrorClass, Published, RunningCall, WorkerTx, chain,
+    AfterCommit, Cause, ConsumerName, ErrorClass, Published, RunningCall, WorkerTx, chain,
 };
 use inbox_core::{HandlerError, Tx};
 use sqlx::{Connection as _, Pool};
@@ -197,6 +197,11 @@ impl<Db: InboxDatabase> Session<Db> {
         self.backend.tx.published()
     }
 
+    /// Removes the futures that wait for the open transaction's commit.
+    pub(crate) fn take_after_commit(&mut self) -> AfterCommit {
+        self.backend.tx.take_after_commit()
+    }
+
     /// Returns how long an insert into the outbox has been running, or zero if none is.
     pub(crate) fn outbox_write_time(&self) -> Duration {
         self.backend.tx.outbox_write_time()
@@ -211,6 +216,7 @@ impl<Db: InboxDatabase> Session<Db> {
         done: &CommitRequest<'_>,
         next: Option<&Claims<'_>>,
     ) -> (CommitOutcome, NextClaimed) {
+        self.backend.tx.reach_commit();
         let ahead = next.filter(|_| !self.is_on_former_primary());
         self.commit_began = Some(Instant::now());
         let (outcome, claimed) = Db::fence_and_commit(&mut self.backend, done, ahead).await;
@@ -233,6 +239,7 @@ impl<Db: InboxDatabase> Session<Db> {
     /// Rolls back any open transaction.
     pub async fn roll_back(&mut self) -> sqlx::Result<()> {
         if self.was_lent {
+            self.take_after_commit();
             Db::roll_back(&mut self.backend).await
         } else {
             Db::roll_back_own(&mut self.backend).await
@@ -241,6 +248,7 @@ impl<Db: InboxDatabase> Session<Db> {
 
     /// Rolls back a handler's transaction. Returns `true` if the server says that some of its writes remain.
     pub(crate) async fn roll_back_handler(&mut self) -> sqlx::Result<bool> {
+        self.take_after_commit();
         match self.was_lent {
             true => Db::roll_back_handler(&mut self.backend).await,
             false => self.roll_back().await.and(Ok(false)),

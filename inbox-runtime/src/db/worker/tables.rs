@@ -11,9 +11,9 @@ use crate::db::tables::builds::BuildRows;
 use crate::db::tables::claim::{self, AttemptCounts, Claim, ClaimKey, ClaimMark};
 use crate::db::tables::consumers::ConsumerRows;
 use crate::db::tables::dead_letters::DeadLetterRows;
+use crate::db::tables::limits::LimitRows;
 use crate::db::tables::marks::MarkRows;
 use crate::db::tables::outbox::OutboxRows;
-use crate::db::tables::rate_limits::RateLimitRows;
 use crate::db::tables::relay::RelayRows;
 use crate::db::tables::reports::ReportRows;
 use crate::db::tables::steps::{self, StepKey, StepRows};
@@ -40,7 +40,7 @@ impl<Db: InboxDatabase> Session<Db> {
         marks: MarkRows,
         messages: StoredRows,
         outbox: OutboxRows,
-        rate_limits: RateLimitRows,
+        limits: LimitRows,
         relay: RelayRows,
         reports: ReportRows,
     }

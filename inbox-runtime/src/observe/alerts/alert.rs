@@ -133,7 +133,8 @@ pub enum AlertKind {
     /// Fault: the schema or the privileges do not match a handler's SQL.
     SchemaMismatch,
     /// Fault: a handler cannot finish a message for another reason that costs no attempt. An argument could not be
-    /// provided, the outbox rejected a write, the connection keeps getting lost, or the dead-letter hook cannot commit.
+    /// provided, a rate limit is unknown, the outbox rejected a write, the connection keeps getting lost, or the
+    /// dead-letter hook cannot commit.
     HandlerFault,
     /// Fault: a message is waiting for its source's transform.
     TransformFailed,
@@ -156,6 +157,9 @@ pub enum AlertKind {
     MessagesMissed,
     /// An operator has [paused](crate::admin::Admin::pause) a consumer.
     Paused,
+    /// A service has [held](crate::HandlerError::throttled) a rate limit, or one of its keys, for over five minutes, or
+    /// has asked for that long. [`Admin::end_hold`](crate::admin::Admin::end_hold) ends a hold early.
+    Throttled,
     /// An outbox message has waited for a minute or more to be sent, or a resend is failing or has no relay.
     OutboxBehind,
     /// Only some of a queue's processes handle a consumer or one of its message types, and the others do not

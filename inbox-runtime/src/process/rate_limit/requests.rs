@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use inbox_core::HandlerError;
 
-use crate::context::{LimitReply, LimitRequest, Next, Queued, RateLimit, Turn};
-use crate::db::{InboxDatabase, Session};
+use crate::context::{LimitReply, LimitRequest, LimitRequestKind, Next, Queued, RateLimit, Turn};
+use crate::db::{
+    Bucket, ClaimKey, Grant, InboxDatabase, LockedLimit, QueuedMessage, Session, TURNS_AHEAD,
+};
 use crate::process::connection::Connection;
 use crate::process::outcome::Retry;
 use crate::process::report::statement;
@@ -31,15 +33,23 @@ pub(in crate::process) async fn send<Db: InboxDatabase>(
     }
 }
 
-/// Throttles the limit named `limit` in all processes. If that fails, the service's next refusal tries again.
+/// Holds a `key` of the limit named `limit` in all processes, because a call of this `message` was refused. If that
+/// fails, the service's next refusal tries again.
 pub(in crate::process) async fn throttle<Db: InboxDatabase>(
     conn: &mut Connection<'_, Db>,
-    consumer: &'static str,
-    limit: &str,
+    (consumer, message): (&'static str, ClaimKey<'_>),
+    (limit, key): (&str, Option<&str>),
     time: Duration,
 ) {
     if let Ok(limit) = conn.cx.rate_limits.get(limit) {
-        let request = LimitRequest::Throttle(consumer, time.min(HandlerError::MAX_DELAY));
+        let request = LimitRequest {
+            bucket: Bucket::new(&limit.name, key),
+            message: QueuedMessage::new(message, consumer, Duration::ZERO),
+            kind: LimitRequestKind::Throttle {
+                time: time.min(HandlerError::MAX_DELAY),
+                may_queue: !conn.is_direct(),
+            },
+        };
         let _ = send(conn, limit, request).await;
     }
 }
@@ -70,23 +80,46 @@ async fn decide<Db: InboxDatabase>(
     lease: Duration,
 ) -> sqlx::Result<Vec<LimitReply>> {
     let requests = || requests.iter().map(|(request, _)| request).enumerate();
-    let steps = Vec::from_iter(requests().filter_map(|(number, request)| match request {
-        LimitRequest::Take(_, step) => Some((number, step.as_ref()?)),
-        LimitRequest::Throttle(..) => None,
-    }));
+    let steps = Vec::from_iter(
+        requests().filter_map(|(number, request)| match &request.kind {
+            LimitRequestKind::Take(_, step) => Some((number, step.as_ref()?)),
+            LimitRequestKind::Throttle { .. } => None,
+        }),
+    );
     let without_call = session.steps_without_call(&steps, lease).await?;
-    let mut rows = session.rate_limits();
-    let (mut permits, database_time) = rows.lock(&limit.name).await?;
-    let now = Instant::now();
-    rows.check_queue(&mut permits, limit.interval).await?;
-    let replies = Vec::from_iter(requests().map(|(number, request)| match request {
-        LimitRequest::Take(..) if without_call.contains(&number) => None,
-        LimitRequest::Take(request, _) => Some((permits.take(limit.interval, *request), now)),
-        LimitRequest::Throttle(consumer, time) => {
-            permits.throttle(consumer, *time);
-            None
+    let (mut rows, buckets) = (
+        session.limits(),
+        Vec::from_iter(requests().map(|(_, it)| &it.bucket)),
+    );
+    let mut locked = rows
+        .lock(&limit.name, Some(limit.rate.interval()), &buckets)
+        .await?;
+    let (now, mut replies) = (Instant::now(), Vec::new());
+    for (number, request) in requests() {
+        let grant = (!without_call.contains(&number)).then(|| answer(&mut locked, request));
+        replies.push(grant.flatten().zip(Some(now)));
+    }
+    rows.write(locked).await.and(Ok(replies))
+}
+
+fn answer<'a>(locked: &mut LockedLimit<'a>, request: &'a LimitRequest) -> Option<Grant> {
+    let LimitRequest {
+        bucket,
+        message,
+        kind,
+    } = request;
+    let permits = locked.permits(bucket);
+    let grant = match *kind {
+        LimitRequestKind::Take(request, _) => permits.take(&request),
+        LimitRequestKind::Throttle { time, may_queue } => {
+            // In the queue, the message runs again if an operator ends the hold early.
+            let is_queued =
+                permits.throttle(message.hash(), time) && may_queue && time > TURNS_AHEAD;
+            Grant::Queued(is_queued.then(|| permits.queue(message.consumer, time))?)
         }
-    }));
-    rows.write(&limit.name, &permits, database_time).await?;
-    Ok(replies)
+    };
+    if let Grant::Queued(delay) = grant {
+        locked.queue(bucket, message, delay);
+    }
+    Some(grant)
 }

@@ -21,7 +21,7 @@ use crate::process::outcome::{Cause, Fault, Finished, Outcome, Retry};
 use crate::process::rate_limit;
 use crate::wording::place;
 
-/// The delay when an argument of the handler cannot be provided.
+/// The delay when the builder lacks an argument or a rate limit of the handler.
 const MISCONFIGURED_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) async fn failed<Db: InboxDatabase>(
@@ -33,7 +33,12 @@ pub(super) async fn failed<Db: InboxDatabase>(
     tracing::debug!(failure = failure.text.masked(), "rolled back");
     in_doubt::raise(group);
     if let FailureKind::Throttled(limit, time) = failure.kind {
-        rate_limit::throttle(conn, group.handler.spec.consumer, limit, time).await;
+        let (handler, member) = group.first();
+        let (message, key) = (
+            (handler.spec.consumer, member.key(handler)),
+            member.message.progress.limit_keys.of(limit),
+        );
+        rate_limit::throttle(conn, message, (limit, key), time).await;
     }
     let session = match conn.try_session().await {
         Err(_) if !group.is_single() => conn.session().await?,
@@ -169,7 +174,10 @@ fn retry<Db: InboxDatabase>(
             retry.after(backoff::temporary(message.uncounted_try()))
         }
         Fault::Configuration => {
-            let what = format!("an argument of `{}` cannot be provided", handler.spec.name);
+            let what = format!(
+                "the builder lacks something that `{}` needs",
+                handler.spec.name
+            );
             let alerts = &handler.counters.alerts;
             alerts.report_fault(AlertKind::HandlerFault, &what, failure);
             retry.after(MISCONFIGURED_DELAY)

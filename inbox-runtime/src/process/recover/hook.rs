@@ -15,6 +15,7 @@ use crate::db::{
     AttemptCounts, CommitOutcome, DeadLetter, DeadLetterReason, FailureText, InboxDatabase, Session,
 };
 use crate::observe::AlertKind;
+use crate::process::after_commit::{self, Commit};
 use crate::process::call::{Unhandled, interpret, supervise};
 use crate::process::connection::Connection;
 use crate::process::failure::{Class, Failure, classify};
@@ -116,6 +117,7 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 // to see the dead letter must conflict with that row.
                 let fence = Fence::of_one(key, Isolation::ReadCommitted, &session);
                 let (request, published) = (fence.request(), session.published());
+                let work = session.take_after_commit();
                 let committing = session.fence_and_commit(&request, None);
                 let committed = timeout(cx.settings.commit_timeout, committing).await;
                 match committed
@@ -123,6 +125,14 @@ impl<'h, Db: InboxDatabase> Hook<'h, Db> {
                 {
                     CommitOutcome::Committed => {
                         cx.record_published(published);
+                        // The claim is deleted, so nothing could prove a commit that is in doubt.
+                        after_commit::start(
+                            cx,
+                            self.handler,
+                            None,
+                            work,
+                            Commit::Confirmed(session.server()),
+                        );
                         conn.keep_committed(session, None);
                         return Ok(true);
                     }

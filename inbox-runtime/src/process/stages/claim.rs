@@ -11,11 +11,11 @@ use super::skip::compare_duplicates;
 use super::starts::{self, Start};
 use crate::db::{AttemptCounts, Begin, Head, InboxDatabase, Session};
 use crate::observe::FailPoint;
-use crate::process::blocking;
 use crate::process::connection::Connection;
 use crate::process::failure::{Abort, Blocked};
 use crate::process::group::{Group, Member};
 use crate::process::outcome::Retry;
+use crate::process::{after_commit, blocking};
 
 /// Returns the open transaction. Every member that has a claim in it may be handled.
 pub(in crate::process) async fn claim<Db: InboxDatabase>(
@@ -65,6 +65,7 @@ pub(super) async fn wait_for_permit<Db: InboxDatabase>(
     group: &mut Group<'_, Db>,
 ) -> Result<(), Retry> {
     let cx = conn.cx;
+    after_commit::wait_for_room(conn, group.handler).await;
     let exclusive = cx.exclusive_among(group.handler.spec.mode);
     group.permit = group.permit.take().or_else(|| exclusive.try_shared());
     if group.permit.is_none() {

@@ -6,6 +6,7 @@ use super::fence::Fence;
 use crate::connection::timed_out;
 use crate::db::{CommitOutcome, InboxDatabase, Session};
 use crate::observe::FailPoint;
+use crate::process::after_commit::{self, Commit};
 use crate::process::connection::Connection;
 use crate::process::failure::Abort;
 use crate::process::group::{Group, GroupClaims, Lookahead};
@@ -21,7 +22,10 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
 ) -> Result<Finished, Abort<Db>> {
     group.reach(conn.cx, FailPoint::BeforeCommit);
     let next = group.reserve_next(conn, lookahead);
-    let published = session.published();
+    let (published, work) = (session.published(), session.take_after_commit());
+    let cx = conn.cx;
+    let then =
+        |commit| after_commit::start(cx, group.handler, group.claimed().next(), work, commit);
     let committed = {
         let (request, claims) = (fence.request(), next.as_ref().map(GroupClaims::as_claims));
         // A hanging COMMIT is abandoned, never canceled. Canceling could report success before it is replicated.
@@ -32,10 +36,14 @@ pub(in crate::process) async fn commit<Db: InboxDatabase>(
         (CommitOutcome::Committed, next_claims) => {
             group.reach(conn.cx, FailPoint::AfterCommit);
             conn.cx.record_published(published);
+            then(Commit::Confirmed(session.server()));
             conn.keep_committed(session, next_claims);
             Ok(Finished::Processed)
         }
-        (CommitOutcome::Unknown(error), _) => Err(Abort::UnknownCommit(error)),
+        (CommitOutcome::Unknown(error), _) => {
+            then(Commit::InDoubt);
+            Err(Abort::UnknownCommit(error))
+        }
         (CommitOutcome::LeaseLost, _) => Err(lease_lost().into()),
         (CommitOutcome::Outdated, _) => {
             conn.roll_back(session).await;

@@ -1,63 +1,91 @@
 //! Starts a step that has a rate limit: first the permit, then the lease.
 
-use std::time::Duration;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::{Duration, Instant};
 
 use inbox_core::__internal::StepStart;
-use inbox_core::HandlerError;
 
 use super::Calls;
-use crate::context::{LimitRequest, RateLimit};
-use crate::db::{Grant, InboxDatabase, StepKey};
+use crate::context::{LimitReply, LimitRequest, LimitRequestKind, RateLimit};
+use crate::db::{Bucket, Grant, InboxDatabase, QueuedMessage, StepKey};
 use crate::process::failure::Abort;
 use crate::process::outcome::Retry;
 use crate::process::rate_limit;
+use crate::settings::Rate;
 
-/// A permit expires after this long, or after one interval if that is longer. Otherwise, all the steps that a stalled
-/// database has held up would call together.
-const PERMIT_LIFETIME: Duration = Duration::from_millis(250);
-
-impl<'cx, Db: InboxDatabase> Calls<'_, 'cx, Db> {
-    /// Like [`start`](Self::start), but a step that would make its call first needs a permit.
+impl<Db: InboxDatabase> Calls<'_, '_, Db> {
+    /// Like [`start`](Self::start), but a step that would make its call first needs a permit. Breaks with a delay if the
+    /// message must wait in the database.
     pub(super) async fn start_limited(
         &mut self,
         step: String,
-        limit: &'cx RateLimit,
-    ) -> Result<StepStart, Abort<Db>> {
-        self.waits.remove(&step);
-        let mut start = match self.waits.shared_ticket(limit) {
-            Some(due) => Some(StepStart::AskAgainAt(due)),
-            None => self.take_permit(limit, Some(&step)).await?,
+        limit: &RateLimit,
+        key: Option<&str>,
+    ) -> Result<ControlFlow<Duration, StepStart>, Abort<Db>> {
+        let bucket = Bucket::new(&limit.name, key);
+        if self.leased.contains(&step) {
+            self.stopped.insert(step.clone());
+        }
+        if let Some(due) = self.waits.promise(&bucket) {
+            return Ok(Continue(StepStart::AskAgainAt(due)));
+        }
+        let has_lease = self.waits.unstarted.contains_key(&step);
+        let expired = self.waits.unstarted.get_mut(&step).and_then(Option::take);
+        let unless_made = (!has_lease).then_some(&*step);
+        let reply = self
+            .take_permit(limit, &bucket, unless_made, expired)
+            .await?;
+        match reply {
+            Some((Grant::Turn(delay) | Grant::Queued(delay), now)) => {
+                return Ok(Break(delay.saturating_sub(now.elapsed())));
+            }
+            Some((Grant::AskAgain(wait), now)) => {
+                self.waits.record_promise(&bucket, now + wait);
+                return Ok(Continue(StepStart::AskAgainAt(now + wait)));
+            }
+            Some((Grant::Permit(..), _)) | None => {}
+        }
+        if !has_lease && let stored @ StepStart::Stored(_) = self.start(step.clone()).await? {
+            return Ok(Continue(stored));
+        }
+        let Some((Grant::Permit(wait, number), now)) = reply else {
+            // The step seemed to need no permit, but has become free since.
+            self.waits.unstarted.insert(step, None);
+            return Ok(Continue(StepStart::AskAgainAt(Instant::now())));
         };
-        if !matches!(start, Some(StepStart::AskAgainAt(_))) {
-            if let stored @ StepStart::Stored(_) = self.start(step.clone()).await? {
-                return Ok(stored);
-            }
-            // The lease can take long. A step that seemed to need no permit may have become free, too.
-            if !matches!(start, Some(StepStart::CallAt(time)) if time.elapsed() <= PERMIT_LIFETIME.max(limit.interval))
-            {
-                start = self.take_permit(limit, None).await?;
-            }
+        limit.record_latency(now.elapsed());
+        if expired.is_none() {
+            limit.record_call(self.consumer);
         }
-        self.waits.give_priority();
-        if let Some(StepStart::AskAgainAt(due)) = start {
-            self.stopped.extend(self.leased.get(&step).cloned());
-            self.waits.add(step, limit, due);
-        }
-        Ok(start.ok_or(Retry::INFRASTRUCTURE)?)
+        self.waits.record_permit();
+        self.stopped.remove(&step);
+        self.waits.unstarted.insert(step, Some(number));
+        Ok(Continue(StepStart::CallBetween(
+            now + wait,
+            now + wait + Rate::PERMIT_LIFETIME,
+        )))
     }
 
     /// Asks a rate limit for a permit. If a `step` is named, returns `None` if that would make no call.
     async fn take_permit(
         &mut self,
         limit: &RateLimit,
+        bucket: &Bucket,
         step: Option<&str>,
-    ) -> Result<Option<StepStart>, Retry> {
+        expired: Option<u64>,
+    ) -> Result<LimitReply, Retry> {
+        let is_calling = !self.leased.is_subset(&self.stopped);
+        let state = [
+            is_calling,
+            !self.leased.is_empty(),
+            self.conn.cx.stop.is_cancelled(),
+        ];
         let step = step.map(|step| StepKey::new(self.key, step));
-        let request = LimitRequest::Take(self.waits.request(), step);
-        let reply = rate_limit::send(self.conn, limit, request).await?;
-        Ok(reply.map(|(turn, now)| match turn {
-            Grant::Permit(wait) => StepStart::CallAt(now + wait),
-            Grant::Ticket(wait) => StepStart::AskAgainAt(now + wait.min(HandlerError::MAX_DELAY)),
-        }))
+        let request = LimitRequest {
+            bucket: bucket.clone(),
+            message: QueuedMessage::new(self.key, self.consumer, self.waits.head_start()),
+            kind: LimitRequestKind::Take(self.waits.request(limit, state, expired), step),
+        };
+        rate_limit::send(self.conn, limit, request).await
     }
 }

@@ -27,6 +27,7 @@ pub(crate) fn judge(facts: &Facts<'_>, mut found: Vec<Alert>) -> Vec<Alert> {
     found.extend(processes::unsubscribed(&running));
     found.extend(rows::dead_letters(facts.counts));
     found.extend(rows::blocking(facts.counts));
+    found.extend(rows::throttled(facts));
     found.extend(rows::outbox(facts.counts, &running));
     found.extend(rows::purge_behind(facts));
     merge(found, &running)

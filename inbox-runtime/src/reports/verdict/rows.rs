@@ -1,15 +1,18 @@
-//! The alerts for rows that have no age: dead letters, the keys that they block, the outbox and expired rows.
+//! The alerts for rows that have no age: dead letters, the keys that they block, holds, the outbox and expired rows.
 
 use std::time::Duration;
 
 use super::facts::{Facts, about};
 use crate::db::{MAX_DELIBERATE_WAIT, OutboxSize, RowCounts, Tally};
 use crate::observe::{Alert, AlertDetail, AlertKind, Subject, outbox_problems};
-use crate::reports::documents::ProcessReport;
-use crate::wording::{count_of, format_duration, span};
+use crate::reports::documents::{ProcessReport, elapsed};
+use crate::wording::{count_of, format_duration, quoted, shell_word, span};
 
 /// How long a row may be expired without an alert, unless the purge runs rarely.
 const MAX_PURGE_LAG: Duration = Duration::from_hours(1);
+
+/// How long a hold of a rate limit may be without an alert.
+const MAX_QUIET_HOLD: Duration = Duration::from_mins(5);
 
 pub(super) fn dead_letters(counts: &RowCounts) -> Vec<Alert> {
     let mut alerts = Vec::new();
@@ -63,6 +66,38 @@ pub(super) fn blocking(counts: &RowCounts) -> impl Iterator<Item = Alert> {
         let detail = AlertDetail::new(symptom).remedy(format!("run `inbox waiting show {id}`"));
         Some(about(name, AlertKind::MessageBlocking, Some(since), detail))
     })
+}
+
+/// Describes the hold that ends last, among the long ones.
+pub(super) fn throttled(facts: &Facts<'_>) -> Option<Alert> {
+    let holds = facts.counts.holds.iter();
+    let mut long =
+        holds.filter(|it| it.until > facts.now && elapsed(it.since, it.until) > MAX_QUIET_HOLD);
+    let (hold, others) = (long.next()?, long.count() as u64);
+    let (mut symptom, mut command) = (
+        format!("the rate limit `{}`", hold.name),
+        shell_word(&hold.name),
+    );
+    if let Some(key) = &hold.key {
+        symptom = format!("the key {} of {symptom}", quoted(key));
+        command = format!("{command} --key={}", shell_word(key));
+    }
+    symptom += &format!(
+        " makes no calls for another {}",
+        span(elapsed(facts.now, hold.until))
+    );
+    if others > 0 {
+        symptom += &format!(
+            ", and `inbox status` lists {}",
+            count_of(others, "other long hold")
+        );
+    }
+    let detail = AlertDetail::new(symptom)
+        .cause("its service has asked for that wait")
+        .remedy(format!(
+            "if the service takes calls again, run `inbox end-hold {command}`"
+        ));
+    Some(about("", AlertKind::Throttled, Some(hold.since), detail))
 }
 
 pub(super) fn outbox(counts: &RowCounts, running: &[&ProcessReport]) -> Vec<Alert> {

@@ -188,12 +188,6 @@ where
     /// [loan](https://docs.rs/inbox-lend/latest/inbox_lend/) in which nothing connected.
     pub async fn swallowed_errors(&mut self) -> Vec<String> {
         let (process, baseline) = self.begin().await;
-        let calls = |points: &[FailPoint]| {
-            points
-                .iter()
-                .filter(|point| **point == FailPoint::AfterHandler)
-                .count()
-        };
         let mut passed = 0;
         loop {
             let trial = self.trial(&process).await;
@@ -204,7 +198,7 @@ where
                 break;
             };
             assert!(
-                calls(&process.tripwire.take_points()) > calls(&baseline.points),
+                !process.fault.take_swallowed(),
                 "a handler returned Ok although this statement failed: {statement}\n\
                  help: return the error with `?`, or run statements that may fail in `tx.savepoint()`; in a loan, use \
                  a transaction of the driver instead"

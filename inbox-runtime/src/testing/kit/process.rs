@@ -10,9 +10,9 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use inbox_core::__internal::{StatementFault, with_causes};
 use inbox_core::adapter::Source;
-use inbox_core::{Envelope, Place};
-use sqlx::Pool;
+use inbox_core::{Envelope, HandlerError, Place};
 use sqlx::pool::PoolConnection;
+use sqlx::{Connection as _, Pool};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -25,7 +25,7 @@ use super::ticks::{schedule_of_message, schedule_of_source};
 use super::tripwire::Tripwire;
 use crate::brokers::memory::MemoryBroker;
 use crate::context::Context;
-use crate::db::{DeadLetterReason, Due, InboxDatabase, Received, TestRows};
+use crate::db::{DeadLetterReason, Due, InboxDatabase, LimitRows, Received, TURNS_AHEAD, TestRows};
 use crate::dispatch::Dispatcher;
 use crate::inbox::Inbox;
 use crate::observe::AlertKind;
@@ -53,7 +53,7 @@ pub(super) struct Process<Db: InboxDatabase> {
     routes: Vec<Route<Db>>,
     /// The sources that the broker's queues replace.
     real_sources: HashMap<String, Arc<dyn Source>>,
-    /// The test's pool, for reading the inbox's tables.
+    /// For reading the inbox's tables. A handler may use the test's pool, and its connections end with the process.
     pool: Pool<Db>,
     runtime: Handle,
     thread: ThreadGuard,
@@ -122,7 +122,7 @@ impl<Db: InboxDatabase> Process<Db> {
             fault,
             routes,
             real_sources,
-            pool: setup.pool.clone(),
+            pool: own_pool(&setup.pool),
             runtime,
             thread,
         }
@@ -144,6 +144,12 @@ impl<Db: InboxDatabase> Process<Db> {
         let broker = self.broker.clone();
         drop(self);
         broker.crash();
+        // The connections that a handler has opened in the test's pool belonged to the runtime that is now gone.
+        for mut conn in Vec::from_iter(std::iter::from_fn(|| setup.pool.try_acquire())) {
+            if conn.ping().await.is_err() {
+                drop(conn.detach());
+            }
+        }
         let next = Self::start(setup, broker).await;
         or_panic(
             next.rows(&mut next.connection().await)
@@ -323,7 +329,7 @@ impl<Db: InboxDatabase> Process<Db> {
                         backlog.record_due(&lane.retries);
                     }
                 }
-            } else if is_delivered && !found.has_leases {
+            } else if is_delivered && !found.has_leases && self.cx.after_commit.is_empty() {
                 return found.next_due;
             }
             if self.fault.has_open_loan() {
@@ -368,6 +374,8 @@ impl<Db: InboxDatabase> Process<Db> {
     /// Advances the clock, stopping to run each message when it becomes due.
     pub(super) async fn advance(&self, mut time: Duration) {
         loop {
+            self.work().await;
+            self.give_turns(time).await;
             let next_due = self.work().await;
             if time.is_zero() {
                 return;
@@ -375,6 +383,26 @@ impl<Db: InboxDatabase> Process<Db> {
             let step = next_due.map_or(time, |due| time.min(due + TICK));
             or_panic(self.rows(&mut self.connection().await).age(step).await);
             time -= step;
+        }
+    }
+
+    /// Gives the messages that wait for rate limits their turns, for the `time` that is about to pass.
+    async fn give_turns(&self, time: Duration) {
+        let (mut conn, ahead) = (
+            self.connection().await,
+            time.clamp(TURNS_AHEAD, HandlerError::MAX_DELAY),
+        );
+        let mut rows = LimitRows::<Db>::new(&mut conn, self.cx.session_config.statements());
+        for limit in self.cx.rate_limits.all() {
+            // Each call moves its buckets to the end of the order, but may leave them in need of more.
+            for _ in 0..100 {
+                if !or_panic(
+                    rows.give_turns(&limit.name, limit.rate.interval(), ahead)
+                        .await,
+                ) {
+                    break;
+                }
+            }
         }
     }
 

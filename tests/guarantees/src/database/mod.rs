@@ -14,5 +14,5 @@ mod template;
 #[cfg(feature = "servers")]
 pub use mysql::mysql_pool;
 pub use operations::{TestDatabase, with_placeholders, workers};
-pub use sandbox::{DROP_INBOX_TABLES, Sandbox};
+pub use sandbox::{DROP_INBOX_TABLES, FORMAT, Sandbox};
 pub use sqlite::sqlite_pool;

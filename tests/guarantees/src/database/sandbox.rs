@@ -63,7 +63,11 @@ pub const DROP_INBOX_TABLES: &str = "
     DROP TABLE IF EXISTS inbox_audit; DROP TABLE IF EXISTS inbox_outbox; DROP TABLE IF EXISTS inbox_steps;
     DROP TABLE IF EXISTS inbox_reports; DROP TABLE IF EXISTS inbox_consumers; DROP TABLE IF EXISTS inbox_namespace;
     DROP TABLE IF EXISTS inbox_relay; DROP TABLE IF EXISTS inbox_builds; DROP TABLE IF EXISTS inbox_positions;
+    DROP TABLE IF EXISTS inbox_limits; DROP TABLE IF EXISTS inbox_limit_waits;
     DROP TABLE IF EXISTS inbox_partitioned_claims; DROP TABLE IF EXISTS _inbox_migrations;";
+
+/// The number of the last migration.
+pub const FORMAT: i64 = 3;
 
 pub(super) const LEDGER: &str = "
     CREATE TABLE accounts (id VARCHAR(255) PRIMARY KEY, balance BIGINT NOT NULL);

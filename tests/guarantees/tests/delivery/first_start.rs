@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use inbox_guarantees::{
-    BuilderExt as _, EventLog, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids, bill,
-    from_orders, on_each_database, order,
+    BuilderExt as _, EventLog, FORMAT, OrderPlaced, Running, Sandbox, TestDatabase, accept_ids,
+    bill, from_orders, on_each_database, order,
 };
 use inbox_runtime::adapter::Capabilities;
 use inbox_runtime::admin::Filter;
@@ -417,6 +417,53 @@ on_each_database!(
         let _running = inbox.start().await;
         sandbox.deliver(foreign("m-1")).await;
         sandbox.assert_stored_once("m-1").await;
-        assert_eq!(sandbox.count("_inbox_migrations").await, 2);
+        assert_eq!(sandbox.count("_inbox_migrations").await, FORMAT);
     }
 );
+
+#[inbox_handler(consumer = "billing")]
+async fn anything(_: serde_json::Value, _: &mut Tx<Sqlite>) -> sqlx::Result<()> {
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_missing_id_is_explained_by_an_array_or_by_malformed_json() {
+    let sandbox = Sqlite::fresh(4).await;
+    let inbox = sandbox
+        .inbox()
+        .register(anything::handler())
+        .build()
+        .await
+        .unwrap();
+    for (payload, says) in [
+        (r#" [{"id": "hush"}]"#, "the payload is an array"),
+        ("\u{feff}[]", "the payload is an array"),
+        (
+            r#"{"id": hush}"#,
+            "not valid JSON (expected value at line 1 column 8)",
+        ),
+        (r#"{"id": "hush"}"#, "set one in the producer"),
+    ] {
+        let outcome = inbox
+            .process(from_orders(Envelope::new(payload)))
+            .await
+            .unwrap();
+        let is_clear = matches!(&outcome, Outcome::Unroutable(why) if why.contains(says) && !why.contains("hush"));
+        assert!(is_clear, "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_local_source_is_told_to_remove_the_method_that_it_has() {
+    let sandbox = Sqlite::fresh(6).await;
+    let local = inbox_runtime::SourceConfig::local().without_tenant();
+    let inbox = sandbox
+        .builder()
+        .source("billing", local)
+        .register(anything::handler());
+    let error = inbox.build().await.unwrap_err().to_string();
+    assert!(
+        error.contains("remove `.without_tenant()`") && !error.contains("remove `.tenant"),
+        "{error}"
+    );
+}

@@ -131,7 +131,7 @@ on_each_database_tiered!(
             ),
             // RabbitMQ has no broker ids, so they are no remedy.
             (
-                Envelope::new("[]").message_type("Placed").broker_id("1"),
+                Envelope::new("7").message_type("Placed").broker_id("1"),
                 "if the producer sends none, combine fields",
             ),
         ] {
@@ -549,4 +549,79 @@ mod slow {
             "no crash came between a call and its result"
         );
     }
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn with_pool(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    pool: State<sqlx::PgPool>,
+) -> sqlx::Result<()> {
+    // It keeps the first connection, so that the second one is opened here.
+    let (_first, mut second) = (pool.0.acquire().await?, pool.0.acquire().await?);
+    sqlx::query("SELECT 1").execute(&mut *second).await?;
+    Postgres::bill(tx, &order, id.as_str()).await
+}
+
+#[tokio::test]
+async fn a_handler_may_use_the_tests_own_pool() {
+    let sandbox = Postgres::fresh(4).await;
+    let pool = sqlx::pool::PoolOptions::new().test_before_acquire(false);
+    let pool = pool.connect_lazy_with((*sandbox.pool.connect_options()).clone());
+    let inbox = TestInbox::start(&pool, |inbox| {
+        inbox.register(with_pool::handler()).state(pool.clone())
+    })
+    .await;
+    let rows = async || {
+        sqlx::query_scalar("SELECT count(*) FROM ledger")
+            .fetch_one(&pool)
+            .await
+    };
+    inbox
+        .checks(|n| order(&format!("m-{n}")), rows)
+        .crash_at_each_fail_point()
+        .await;
+    sandbox.assert_balanced().await;
+}
+
+/// Fails the first time that any message runs, as when a client has yet to connect.
+#[inbox_handler(consumer = "billing")]
+async fn warming_up(
+    order: OrderPlaced,
+    tx: &mut Tx<Postgres>,
+    id: MessageId,
+    calls: State<Calls>,
+) -> Result<(), HandlerError> {
+    if calls.0.lock().unwrap().pop().is_some() {
+        return Err("not connected yet".into());
+    }
+    sqlx::query("INSERT INTO ledger (msg_id, account, amount) VALUES ($1, $2, 1)")
+        .bind(id.as_str())
+        .bind(order.account)
+        .execute(tx)
+        .await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_retry_of_the_first_message_is_not_mistaken_for_a_swallowed_error() {
+    let (sandbox, calls) = (
+        Postgres::fresh(4).await,
+        Calls::new(Mutex::new(vec![String::new()])),
+    );
+    let inbox = TestInbox::start(&sandbox.pool, |inbox| {
+        inbox
+            .register(warming_up::handler())
+            .state(Arc::clone(&calls))
+    })
+    .await;
+    let rows = async || Ok(sandbox.count("ledger").await);
+    assert_eq!(
+        inbox
+            .checks(|n| order(&format!("m-{n}")), rows)
+            .swallowed_errors()
+            .await,
+        [""; 0]
+    );
 }

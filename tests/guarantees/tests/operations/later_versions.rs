@@ -4,7 +4,8 @@ use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, on_each_database_tiered, order,
+    BuilderExt as _, FORMAT, OrderPlaced, Sandbox, TestDatabase, bill, on_each_database_tiered,
+    order,
 };
 use inbox_runtime::admin::{Admin, AdminError, Filter, WaitingState};
 use inbox_runtime::brokers::memory::MemoryBroker;
@@ -122,7 +123,7 @@ on_each_database_tiered!(
             .run("CREATE INDEX inbox_messages_retries ON inbox_messages (retries)")
             .await;
         sandbox
-            .run("INSERT INTO _inbox_migrations (version, min_version) VALUES (3, 1)")
+            .run("INSERT INTO _inbox_migrations (version, min_version) SELECT max(version) + 1, 1 FROM _inbox_migrations")
             .await;
         let count = ids.len() as i64;
         sandbox
@@ -197,7 +198,7 @@ on_each_database_tiered!(
     async fn a_later_migration_can_lock_this_version_out() {
         let sandbox = Db::fresh(4).await;
         sandbox
-            .run("INSERT INTO _inbox_migrations (version, min_version) VALUES (4, 3)")
+            .run("INSERT INTO _inbox_migrations (version, min_version) VALUES (101, 100)")
             .await;
         let inbox = process(&sandbox).register(stored::handler());
         let admin = Admin::open(sandbox.pool.clone(), &Tables::default()).await;
@@ -210,7 +211,9 @@ on_each_database_tiered!(
             admin.unwrap_err().to_string(),
         ] {
             assert!(
-                error.contains("version 3 or later, but this release has version 2"),
+                error.contains(&format!(
+                    "version 100 or later, but this release has version {FORMAT}"
+                )),
                 "{error}"
             );
         }

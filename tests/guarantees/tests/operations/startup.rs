@@ -10,8 +10,8 @@ use inbox_core::__internal::HandlerFuture;
 use inbox_core::adapter::{Assignment, BrokerInfo, ConsumerLimits, Source, SourceError};
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, bill, eventually,
-    on_each_database_tiered, order,
+    BuilderExt as _, DROP_INBOX_TABLES, FORMAT, OrderPlaced, Running, TestDatabase, bill,
+    eventually, on_each_database_tiered, order,
 };
 use inbox_runtime::__internal::{Handler, HandlerSpec, Hooks};
 use inbox_runtime::adapter::Capabilities;
@@ -434,7 +434,7 @@ on_each_database_tiered!(
             for task in tasks {
                 task.await.unwrap().unwrap();
             }
-            assert_eq!(sandbox.count("_inbox_migrations").await, 2);
+            assert_eq!(sandbox.count("_inbox_migrations").await, FORMAT);
             assert_eq!(sandbox.claims_total().await, 0);
             other.close().await;
             sandbox.run(DROP_INBOX_TABLES).await;
@@ -459,7 +459,7 @@ on_each_database_tiered!(
         migrate(&sandbox.pool).await.unwrap();
         first.run(&sandbox.pool).await.unwrap();
         let ledgers = "SELECT (SELECT count(*) FROM _sqlx_migrations) * 100 + (SELECT count(*) FROM _inbox_migrations)";
-        assert_eq!(sandbox.number(ledgers).await, 102);
+        assert_eq!(sandbox.number(ledgers).await, 100 + FORMAT);
         assert_eq!(sandbox.count("theirs").await, 0);
     }
 
@@ -706,7 +706,7 @@ mod mysql_only {
             migrate(&sandbox.pool).await.unwrap();
         }
         let done = "SELECT count(*) FROM _inbox_migrations";
-        assert_eq!(sandbox.number(done).await, 2);
+        assert_eq!(sandbox.number(done).await, FORMAT);
         let stored = "SELECT count(*) FROM inbox_messages";
         assert_eq!(sandbox.number(stored).await, 0);
     }

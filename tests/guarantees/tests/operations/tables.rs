@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_guarantees::dispatch::Serve as _;
 use inbox_guarantees::{
-    BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, TestDatabase, bill,
+    BuilderExt as _, DROP_INBOX_TABLES, FORMAT, OrderPlaced, Running, TestDatabase, bill,
     on_each_database_tiered, order, unique,
 };
 use inbox_runtime::brokers::memory::MemoryBroker;
@@ -61,7 +61,7 @@ on_each_database_tiered!(
         assert_eq!(count(tables.name(TableKind::Attempts)).await, 2);
         assert_eq!(count(tables.name(TableKind::Messages)).await, 0);
         assert_eq!(count(tables.name(TableKind::Audit)).await, 0);
-        assert_eq!(count(tables.name(TableKind::Migrations)).await, 2);
+        assert_eq!(count(tables.name(TableKind::Migrations)).await, FORMAT);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! The inbox survives rollbacks, moves and ordinary privileges, and proves at startup that its tables work.
 
 use inbox_guarantees::{
-    BuilderExt as _, DROP_INBOX_TABLES, EventLog, OrderPlaced, Sandbox, TestDatabase, bill,
+    BuilderExt as _, DROP_INBOX_TABLES, EventLog, FORMAT, OrderPlaced, Sandbox, TestDatabase, bill,
     environment, eventually, on_each_database_tiered, order, unique,
 };
 use inbox_runtime::monitor::Monitor;
@@ -68,7 +68,7 @@ on_each_database_tiered!(
             ALTER TABLE inbox_outbox ADD COLUMN priority INTEGER NOT NULL DEFAULT 0;
             CREATE INDEX inbox_outbox_priority ON inbox_outbox (priority);
             CREATE TABLE inbox_later (id INTEGER);
-            INSERT INTO _inbox_migrations (version, min_version) VALUES (3, 1);
+            INSERT INTO _inbox_migrations (version, min_version) SELECT max(version) + 1, 1 FROM _inbox_migrations;
             INSERT INTO inbox_outbox (message_id, destination, headers, payload, status)
                 VALUES ('o-1', 'charges', '{}', '', 'later');
             INSERT INTO inbox_dead_letters (entry_key, source, reason, failure, attempts, headers, payload)
@@ -93,7 +93,7 @@ on_each_database_tiered!(
             sandbox
                 .number("SELECT max(version) FROM _inbox_migrations")
                 .await,
-            2
+            FORMAT
         );
         migrate(&sandbox.pool).await.unwrap();
         migrate_and_process(&sandbox, &sandbox.pool, Tables::default()).await;

@@ -36,6 +36,7 @@ mod neighbors;
 mod order;
 #[cfg(feature = "servers")]
 mod reaper;
+mod rebuild_recipe;
 mod receipt;
 #[cfg(feature = "servers")]
 mod replay_races;

@@ -4,6 +4,8 @@
 #![cfg_attr(not(feature = "servers"), allow(unused))]
 
 #[cfg(feature = "servers")]
+mod after_commit;
+#[cfg(feature = "servers")]
 mod chaining;
 #[cfg(feature = "servers")]
 mod deferred;

@@ -53,7 +53,7 @@ const HEADERS: Content = Text(1 << 30);
 const PAYLOAD: Content = Bytes(1 << 30);
 const IDENTITY: &[&str] = &["message_id", "consumer_name"];
 
-pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 15] {
+pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 17] {
     let claims = ExpectedTable {
         name: tables.name(TableKind::Processed),
         columns: vec![
@@ -307,6 +307,36 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 15] {
         expires_by: None,
         privileges: &["SELECT", "INSERT", "UPDATE"],
     };
+    let limits = ExpectedTable {
+        name: tables.name(TableKind::Limits),
+        columns: vec![
+            ("id", Id(32), Always),
+            ("limit_name", Id(255), Always),
+            ("state", HEADERS, Always),
+            ("written_at", Integer(8), Always),
+            ("turn_after", Integer(8), Sometimes),
+            ("held_until", Integer(8), Always),
+            ("expires_at", Integer(8), Always),
+        ],
+        keys: &[&["id"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
+    let limit_waits = ExpectedTable {
+        name: tables.name(TableKind::LimitWaits),
+        columns: vec![
+            ("message_id", MESSAGE_ID, Always),
+            ("consumer_name", CONSUMER, Always),
+            ("limit_id", Id(32), Always),
+            ("limit_name", Id(255), Always),
+            ("place", Integer(8), Always),
+            ("written_at", Integer(8), Always),
+            ("due_at", Integer(8), Always),
+        ],
+        keys: &[&["message_id", "consumer_name", "limit_id"]],
+        expires_by: None,
+        privileges: &["SELECT", "INSERT", "UPDATE", "DELETE"],
+    };
     // MySQL hides a table from a user without privileges on it. If this one were optional, such a user would pass the
     // check of the version.
     let migrations = ExpectedTable {
@@ -334,6 +364,8 @@ pub(super) fn expected_tables(tables: &Tables) -> [ExpectedTable<'_>; 15] {
         namespace,
         builds,
         positions,
+        limits,
+        limit_waits,
         migrations,
     ]
 }

@@ -38,7 +38,7 @@ impl<Db: Dialect> StoredRows<'_, Db> {
     }
 
     /// Like [`update`](Self::update), for the rows that are [`unlocked`](Self::unlocked).
-    pub(super) async fn update_unlocked(
+    pub(in crate::db) async fn update_unlocked(
         &mut self,
         changes: &str,
         condition: &str,

@@ -56,6 +56,89 @@ async fn run_briefly<Db: TestDatabase>(sandbox: &Sandbox<Db>, cron: Cron) {
 
 on_each_database!(
     #[tokio::test(flavor = "multi_thread")]
+    async fn an_operator_runs_a_skipped_tick_once_and_a_run_now_replaces_no_tick() {
+        let (sandbox, nightly) = (Db::fresh(4).await, Nightly::new(0));
+        let handlers = [
+            subscriber("billing", &[]),
+            subscriber("audit", &[]).mode(inbox_runtime::__internal::Mode::Stored),
+        ];
+        let start = || {
+            sandbox
+                .build_with(nightly.cron(), handlers)
+                .retention(2 * DAY)
+                .fast_polls()
+                .start()
+        };
+        let (running, admin) = (start().await, sandbox.admin().await);
+        running.until_ready().await;
+        let now = admin.run_schedule("billing", "settle", None).await.unwrap();
+        let mut expected = vec![now.clone()];
+        sandbox.until_run_by("billing", &expected).await;
+        running.stop().await;
+
+        // The retention reaches the last two of five ticks.
+        let_days_pass(&sandbox, 5).await;
+        let running = start().await;
+        expected.extend(nightly.last(2));
+        sandbox.until_run_by("billing", &expected).await;
+        sandbox.until_run_by("audit", &nightly.last(2)).await;
+        sandbox
+            .run(&format!(
+                "UPDATE inbox_consumers SET watermark = {}",
+                Db::in_seconds(-86_400)
+            ))
+            .await;
+        let run = async |consumer, at| {
+            admin
+                .run_schedule(consumer, "settle", Some(at))
+                .await
+                .map_err(|it| it.to_string())
+        };
+        let skipped = nightly.last(4).remove(0);
+        for consumer in ["billing", "audit"] {
+            assert_eq!(
+                run(consumer, nightly.last - 3 * DAY).await.as_ref(),
+                Ok(&skipped)
+            );
+        }
+        expected.push(skipped);
+        sandbox.until_run_by("billing", &expected).await;
+        sandbox.until_run_by("audit", &expected[1..]).await;
+        for (consumer, at, says) in [
+            ("billing", nightly.last - 3 * DAY, "already run"),
+            ("billing", nightly.last - DAY, "the purge may have"),
+            (
+                "billing",
+                nightly.last - 3 * DAY + Duration::from_millis(1),
+                "no tick then",
+            ),
+            ("billing", nightly.last - 9 * DAY, "no tick then"),
+            ("billing", nightly.last + DAY, "was not skipped"),
+            ("mail", nightly.last, "has none"),
+        ] {
+            let refusal = run(consumer, at).await.unwrap_err();
+            assert!(refusal.contains(says), "{refusal}");
+        }
+        running.stop().await;
+        assert_eq!(sandbox.run_by("billing").await, expected);
+        let schedules = admin.schedules().await.unwrap();
+        assert!(
+            schedules
+                .iter()
+                .map(|it| (&*it.consumer, it.last_tick))
+                .eq(["audit", "billing"].map(|it| (it, Some(nightly.last))))
+        );
+        assert_eq!(
+            sandbox
+                .count(&format!(
+                    "inbox_audit WHERE action LIKE 'run schedule%' AND result LIKE '%{now}%'"
+                ))
+                .await,
+            1
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_new_schedule_runs_no_earlier_tick_and_every_later_one() {
         let (sandbox, nightly) = (Db::fresh(4).await, Nightly::new(0));
         run_briefly(&sandbox, nightly.cron().catch_up(2 * DAY)).await;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use inbox_guarantees::citus::{self, Layout};
 use inbox_guarantees::script::{Script, run};
 use inbox_guarantees::{
-    BuilderExt as _, DROP_INBOX_TABLES, OrderPlaced, Running, Sandbox, TestDatabase as _,
+    BuilderExt as _, DROP_INBOX_TABLES, FORMAT, OrderPlaced, Running, Sandbox, TestDatabase as _,
     environment, eventually, from_orders, order,
 };
 use inbox_runtime::admin::{Admin, Filter, RerunRequest};
@@ -381,7 +381,7 @@ async fn claims_survive_their_distribution_until_they_expire() {
     cluster.sandbox.run("DELETE FROM inbox_messages").await;
 
     // First as another migration tool would do it, and then again at startup.
-    for script in &migration_sql::<Postgres>(&colocated()).unwrap()[2..] {
+    for script in &migration_sql::<Postgres>(&colocated()).unwrap()[FORMAT as usize..] {
         cluster.sandbox.run(script).await;
     }
     for table in ["inbox_processed_messages", "inbox_partitioned_claims"] {

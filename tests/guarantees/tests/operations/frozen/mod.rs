@@ -8,11 +8,12 @@
 //! with its name. Apart from `parked-in-order`, commit 37b482a0 wrote them with its clocks set to January 2025, so they
 //! are long past on any machine. A test that needs a recent row moves its time before the migration.
 //!
-//! `format-2` has the rows that migration 2 has added, and belongs to `builds.rs`.
+//! `format-2` has the rows that migration 2 has added, and belongs to `builds.rs`. `format-3` belongs to `limits.rs`.
 
 mod builds;
 mod dead_letters;
 mod holds;
+mod limits;
 mod parked_in_order;
 mod rate_limits;
 mod records;
@@ -64,7 +65,10 @@ const LEDGER: [&str; 22] = [
 fn tables<Db: TestDatabase>() -> Vec<String> {
     let exists = |kind: &&_| match kind {
         TableKind::Partitioned => Db::NAME == "PostgreSQL",
-        _ => !matches!(kind, TableKind::Builds | TableKind::Positions),
+        _ => !matches!(
+            kind,
+            TableKind::Builds | TableKind::Positions | TableKind::Limits | TableKind::LimitWaits
+        ),
     };
     let kinds = TableKind::ALL.iter().filter(exists);
     Vec::from_iter(kinds.map(|kind| Tables::default().name(*kind).to_owned()))

@@ -12,7 +12,6 @@ use std::time::Duration;
 use inbox_guarantees::{
     BuilderExt as _, OrderPlaced, TestDatabase, on_each_database_tiered, order,
 };
-use inbox_runtime::admin::Filter;
 use inbox_runtime::config::{Rate, Retention};
 use inbox_runtime::{HandlerError, MessageId, State, Steps, inbox_handler, migrate};
 
@@ -90,8 +89,12 @@ on_each_database_tiered!(
         running.stop().await;
         assert_eq!(*calls.lock().unwrap(), [""; 0]);
 
-        let (admin, all) = (sandbox.admin().await, Filter::new().all_consumers());
-        admin.messages().retry_now(&all, drop).await.unwrap();
+        sandbox
+            .admin()
+            .await
+            .end_hold("provider", None)
+            .await
+            .unwrap();
         // These are duplicates.
         sandbox.publish(order("behind-1").key("a"));
         sandbox.broker.publish("parcels", order("called-1"));

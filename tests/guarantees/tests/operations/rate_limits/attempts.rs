@@ -1,15 +1,15 @@
-//! One attempt with several limited steps. None of this depends on the database.
+//! One attempt with several limited steps. None of this depends on the kind of database.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use inbox_guarantees::{BuilderExt as _, OrderPlaced, TestDatabase as _, bill, order};
 use inbox_runtime::config::Rate;
 use inbox_runtime::handler::HandlerFn;
 use inbox_runtime::{HandlerError, MessageId, State, Steps, inbox_handler};
-use sqlx::Sqlite;
+use sqlx::{Postgres, Sqlite};
 
 use super::{Provider, ids};
 
@@ -117,4 +117,46 @@ async fn a_handler_gets_past_a_failed_call_that_it_tolerates() {
         let steps = ["broken".to_owned()].into_iter().chain(ids(2));
         assert_eq!(run(handler, 3, steps).await, 1);
     }
+}
+
+#[inbox_handler(consumer = "billing")]
+async fn far_away(
+    _: OrderPlaced,
+    steps: Steps<Postgres>,
+    State(provider): State<Provider>,
+) -> Result<(), HandlerError> {
+    let (limited, names) = (steps.limited("provider"), Vec::from_iter(ids(30)));
+    try_join_all(
+        names
+            .iter()
+            .map(|name| limited.run(name, |_| provider.call(name))),
+    )
+    .await?;
+    Ok(())
+}
+
+/// Each lease takes longer than an interval, and than the lifetime of a permit.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_steps_stay_within_the_rate_if_the_database_is_slow() {
+    let (sandbox, provider) = (Postgres::fresh(6).await, Provider::default());
+    let inbox = sandbox
+        .inbox()
+        .register(far_away::handler())
+        .state(provider.clone());
+    let running = inbox
+        .rate_limit("provider", Rate::per_second(20))
+        .start()
+        .await;
+    sandbox
+        .run(
+            "CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.06); RETURN NEW; END $$;
+             CREATE TRIGGER slowly BEFORE INSERT ON inbox_steps FOR EACH ROW WHEN (NEW.result IS NULL) EXECUTE FUNCTION slowly()",
+        )
+        .await;
+    let began = Instant::now();
+    sandbox.publish(order("order"));
+    sandbox.until_count(1, "inbox_processed_messages").await;
+    running.stop().await;
+    provider.assert_rate(began, 20);
+    assert_eq!(provider.calls().len(), 30);
 }

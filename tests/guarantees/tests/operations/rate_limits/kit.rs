@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use inbox_guarantees::{OrderPlaced, TestDatabase as _, bill, on_each_database_tiered, order};
+use inbox_guarantees::alerts::AlertsExt as _;
+use inbox_guarantees::{
+    BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, on_each_database_tiered,
+    order,
+};
 use inbox_runtime::config::Rate;
 use inbox_runtime::extract::Attempt;
 use inbox_runtime::testing::TestInbox;
@@ -88,25 +92,23 @@ async fn misspelled(_: OrderPlaced, _: Steps<Sqlite>) -> Result<(), HandlerError
 }
 
 #[tokio::test]
-async fn an_unknown_name_fails_the_attempt_and_lists_the_limits() {
+async fn an_unknown_name_costs_no_attempt_and_the_alert_lists_the_limits() {
     for handler in [sqlite::charge::handler, misspelled::handler] {
-        let (sandbox, provider) = (Sqlite::fresh(2).await, Provider::default());
-        let inbox = TestInbox::start(&sandbox.pool, |inbox| {
-            inbox
-                .register(handler())
-                .state(provider.clone())
-                .rate_limit("Provider", HOURLY)
+        let (sandbox, provider) = (Sqlite::fresh(4).await, Provider::default());
+        let inbox = sandbox.inbox().register(handler()).state(provider.clone());
+        let running = inbox.rate_limit("Provider", HOURLY).start().await;
+        sandbox.publish(order("m-1"));
+        eventually("an alert names the limit", || async {
+            let alerts = running.monitor().health().alerts.text();
+            alerts.contains(r#"limit "provider" is unknown"#) && alerts.contains("`Provider`")
         })
         .await;
-        let outcome = inbox.deliver(order("m-1")).await;
-        let is_clear = |why: &str| {
-            why.contains(r#"limit "provider" is unknown"#) && why.ends_with("`Provider`")
-        };
-        assert!(
-            matches!(&outcome, Failed(why) if is_clear(why)),
-            "{outcome:?}"
+        running.stop().await;
+        assert_eq!((sandbox.attempts("m-1").await, sandbox.acks("m-1")), (0, 0));
+        assert_eq!(
+            (provider.calls(), sandbox.dead_letters().await),
+            (vec![], vec![])
         );
-        assert_eq!((provider.calls(), sandbox.ledger().await), (vec![], vec![]));
     }
 }
 

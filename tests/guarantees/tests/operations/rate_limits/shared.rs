@@ -1,49 +1,26 @@
-//! Replicas, backlogs, ordering keys and holds, on each database.
+//! Replicas, backlogs and ordering keys, on each database.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use inbox_guarantees::alerts::until_listed;
 use inbox_guarantees::{
-    BuilderExt as _, OrderPlaced, Sandbox, TestDatabase, bill, eventually, from_orders,
+    BuilderExt as _, OrderPlaced, TestDatabase as _, bill, eventually, from_orders,
     on_each_database_tiered, order,
 };
-use inbox_runtime::admin::{ConsumerState, Filter, Status};
+use inbox_runtime::admin::ConsumerState;
 use inbox_runtime::config::Rate;
 use inbox_runtime::monitor::AlertKind;
 use inbox_runtime::{
-    HandlerError, InboxBuilder, MessageId, Outcome, SourceConfig, State, Steps, Tx, inbox_handler,
+    HandlerError, MessageId, Outcome, SourceConfig, State, Steps, Tx, inbox_handler,
 };
 use sqlx::Postgres;
 
-use super::{HOUR, HOURLY, Provider, ids};
+use super::{HOUR, HOURLY, Provider, WAITING, ids, replica};
 
 /// The number of times that a handler has started.
 type Runs = Arc<AtomicUsize>;
-
-const WAITING: &str =
-    "inbox_messages WHERE status = 'pending' AND last_error LIKE '%rate limit `provider`%'";
-
-async fn replica<Db: TestDatabase>(
-    sandbox: &Sandbox<Db>,
-    provider: &Provider,
-    rate: Rate,
-) -> InboxBuilder<Db> {
-    let inbox = sandbox.inbox_on(sandbox.another_pool(8).await);
-    inbox
-        .rate_limit("provider", rate)
-        .state(provider.clone())
-        .fast_polls()
-}
-
-async fn retry_all<Db: TestDatabase>(sandbox: &Sandbox<Db>) -> u64 {
-    let (messages, filter) = (
-        sandbox.admin().await.messages(),
-        Filter::new().consumer("billing"),
-    );
-    Box::pin(messages.retry_now(&filter, |_| {})).await.unwrap()
-}
 
 on_each_database_tiered!(
     #[inbox_handler(consumer = "billing", on = "OrderPlaced")]
@@ -153,8 +130,10 @@ on_each_database_tiered!(
             alert.contains("wait for the rate limit `provider`"),
             "{alert}"
         );
-        let state = Box::pin(admin.status()).await.unwrap().consumers["billing"].state;
-        assert_eq!(state, ConsumerState::Behind);
+        let status = Box::pin(admin.status()).await.unwrap();
+        assert_eq!(status.consumers["billing"].state, ConsumerState::Behind);
+        assert_eq!(status.limits["provider"].rates, ["1/h"]);
+        assert!(status.limits["provider"].per_second.keys().eq(["billing"]));
         assert_eq!((provider.calls().len(), runs.load(SeqCst)), (1, 40));
         assert_eq!(
             sandbox.count("inbox_steps").await,
@@ -166,7 +145,6 @@ on_each_database_tiered!(
 
         // The alert's remedy.
         let running = start(Rate::per_second(200)).await;
-        assert_eq!(retry_all(&sandbox).await, 39);
         sandbox.until_count(41, "ledger").await;
         until_listed(&sandbox, 0, AlertKind::Behind).await;
         running.stop().await;
@@ -174,72 +152,6 @@ on_each_database_tiered!(
         sandbox
             .assert_stored_exactly(ids(40).chain(["refund".to_owned()]))
             .await;
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_wait_that_the_service_asks_for_holds_every_replica_until_an_operator_ends_it() {
-        let (sandbox, provider) = (Db::fresh(2).await, Provider::default());
-        let start = async || {
-            replica(&sandbox, &provider, Rate::per_second(100))
-                .await
-                .register(charge::handler())
-                .start()
-                .await
-        };
-        let first = start().await;
-        sandbox.deliver(order("busy")).await;
-        first.stop().await;
-
-        let second = start().await;
-        ids(5).for_each(|id| sandbox.publish(order(&id)));
-        sandbox.until_acked().await;
-        assert_eq!(provider.calls(), ["busy"]);
-        assert_eq!(sandbox.count(WAITING).await, 6);
-        assert_eq!(sandbox.attempts("busy").await, 0);
-
-        assert_eq!(retry_all(&sandbox).await, 6);
-        sandbox.until_count(6, "ledger").await;
-        second.stop().await;
-        sandbox
-            .assert_stored_exactly(ids(5).chain(["busy".to_owned()]))
-            .await;
-    }
-
-    #[inbox_handler(consumer = "billing", on = "Reminder")]
-    async fn postponed(_: OrderPlaced, _: &mut Tx<Db>) -> Result<(), HandlerError> {
-        Err(HandlerError::postpone(HOUR / 2, "it is too soon"))
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_hold_that_has_ended_is_not_blamed_for_other_delays() {
-        let (sandbox, provider) = (Db::fresh(2).await, Provider::default());
-        let inbox = replica(&sandbox, &provider, Rate::per_second(100)).await;
-        let inbox = inbox
-            .register(charge::handler())
-            .register(postponed::handler());
-        let inbox = inbox.report_interval(Duration::from_millis(100));
-        let (running, admin) = (inbox.start().await, sandbox.admin().await);
-        let status = async || Box::pin(admin.status()).await.unwrap();
-        let limited =
-            |status: &Status| status.rate_limits.iter().map(|it| it.messages).sum::<u64>();
-        sandbox.deliver(order("busy")).await;
-        eventually("one message waits", || async {
-            limited(&status().await) == 1
-        })
-        .await;
-        assert_eq!(retry_all(&sandbox).await, 1);
-        sandbox.until_count(1, "ledger").await;
-
-        let reminder = order("reminder").message_type("Reminder");
-        sandbox.deliver(reminder).await;
-        let parked_at = admin.now().await.unwrap();
-        eventually("the reminder is counted", || async {
-            status().await.counted_at > parked_at
-        })
-        .await;
-        assert_eq!(limited(&status().await), 0);
-        running.stop().await;
-        assert_eq!(sandbox.ledger().await, ["busy"]);
     }
 
     mod slow {
@@ -326,49 +238,6 @@ on_each_database_tiered!(
             }
         }
 
-        #[tokio::test(flavor = "multi_thread")]
-        async fn an_unused_permit_ends_the_queue_only_if_its_messages_are_gone() {
-            let (sandbox, provider) = (Db::fresh(2).await, Provider::default());
-            let running = replica(&sandbox, &provider, HOURLY)
-                .await
-                .register(charge::handler())
-                .start()
-                .await;
-            ids(10).for_each(|id| sandbox.publish(order(&id)));
-            sandbox.until_acked().await;
-            // The first message takes the unused permit. Returns the hours until the turn of the second.
-            let after_an_unused_permit = async |first: &str, second: &str| {
-                let row = "kind = 'rate_limit'";
-                let stored = sandbox
-                    .texts(&format!("SELECT report FROM inbox_reports WHERE {row}"))
-                    .await;
-                let mut limit: serde_json::Value = serde_json::from_str(&stored[0]).unwrap();
-                (limit["last_permit"], limit["held_until"]) =
-                    (serde_json::Value::Null, i64::MIN.into());
-                sandbox
-                    .run(&format!(
-                        "UPDATE inbox_reports SET report = '{limit}' WHERE {row}"
-                    ))
-                    .await;
-                sandbox.deliver(order(first)).await;
-                sandbox.deliver(order(second)).await;
-                assert_eq!(sandbox.ledger_rows(first).await, 1);
-                let (messages, filter) = (
-                    sandbox.admin().await.messages(),
-                    Filter::new().message_ids([second]),
-                );
-                let turn = Box::pin(messages.waiting(&filter)).await.unwrap()[0].next_attempt_at;
-                turn.duration_since(SystemTime::now())
-                    .unwrap()
-                    .div_duration_f64(HOUR)
-                    .round()
-            };
-            assert_eq!(after_an_unused_permit("a", "b").await, 10.0);
-            sandbox.run("DELETE FROM inbox_messages").await;
-            assert_eq!(after_an_unused_permit("c", "d").await, 1.0);
-            running.stop().await;
-        }
-
         #[inbox_handler(consumer = "billing", on = "Refund")]
         async fn without_steps(_: OrderPlaced, _: &mut Tx<Db>) -> Result<(), HandlerError> {
             Err(HandlerError::throttled("provider", HOUR))
@@ -420,6 +289,9 @@ on_each_database_tiered!(
                 .await;
             sandbox.deliver(order("m-0")).await;
             sandbox.run("UPDATE inbox_reports SET written_at = '2999-01-01 00:00:00' WHERE kind = 'rate_limit'").await;
+            sandbox
+                .run("UPDATE inbox_limits SET written_at = written_at * 2")
+                .await;
             sandbox.publish(order("m-1"));
             sandbox.until_count(2, "ledger").await;
             running.stop().await;
