@@ -29,6 +29,9 @@ async fn main() -> Result<ExitCode> {
         ["serve", directory, database, version] => {
             service::serve(&Site::new(directory, database), version.parse()?).await?;
         }
+        ["serve-limited", directory, database, version] => {
+            service::limited::serve(&Site::new(directory, database), version.parse()?).await?;
+        }
         ["replay", directory, database] => service::replay(&Site::new(directory, database)).await?,
         _ => return Err("start this program with tests/upgrade/run".into()),
     }

@@ -8,6 +8,10 @@ use crate::message::{Consumer, Version};
 /// RabbitMQ's own exchange, through which the outbox sends the receipts of held messages.
 pub(crate) const EXCHANGE: &str = "amq.direct";
 
+/// The rate limit that both versions share, and the backlog with which each of its replicas starts.
+pub(crate) const CALLS_PER_SECOND: u32 = 20;
+pub(crate) const LIMITED_MESSAGES: usize = 80;
+
 #[derive(Debug, Clone)]
 pub(crate) struct Site {
     /// Holds the two programs and the run's files.

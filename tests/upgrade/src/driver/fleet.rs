@@ -45,7 +45,12 @@ impl Fleet {
 
     /// Starts a replica, and waits until it is ready.
     pub(super) async fn start(&mut self, version: Version) -> Result {
-        let mut command = self.command(version, "serve")?;
+        self.start_as(version, "serve").await
+    }
+
+    /// Like [`start`](Self::start), for another subcommand.
+    pub(super) async fn start_as(&mut self, version: Version, subcommand: &str) -> Result {
+        let mut command = self.command(version, subcommand)?;
         command.arg(version.to_string());
         let mut process = command
             .stdin(Stdio::piped())

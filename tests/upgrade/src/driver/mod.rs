@@ -2,6 +2,7 @@
 
 mod audit;
 mod fleet;
+mod rate_limit;
 mod report;
 mod rows;
 mod scenario;

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::audit::{self, Inheritance};
 use super::fleet::Fleet;
+use super::rate_limit;
 use super::report::Report;
 use super::rows::KINDS;
 use super::traffic::Traffic;
@@ -83,6 +84,8 @@ impl Scenario<'_> {
         for _ in 0..REPLICAS {
             self.fleet.stop(Old).await?;
         }
+        let calls = rate_limit::run(self.site, &mut self.fleet).await?;
+        self.say(&calls);
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 mod behavior;
 mod handlers;
+pub(crate) mod limited;
 
 use std::io;
 use std::time::Duration;
@@ -20,10 +21,6 @@ use behavior::{PARKING_DELAY, Replica};
 
 /// Runs a replica until its standard input closes. It prints a line when it is ready, and one for each effect.
 pub(crate) async fn serve(site: &Site, version: Version) -> Result {
-    tracing_subscriber::fmt()
-        .with_env_filter(LOG_FILTER)
-        .with_writer(io::stderr)
-        .init();
     let site = site.clone();
     let database = Database::connect(&site).await?;
     let replica = Replica { site, version };
@@ -52,15 +49,21 @@ async fn run<Db: InboxDatabase>(mut builder: InboxBuilder<Db>, replica: Replica)
         .first_delay(Duration::from_millis(100))
         .max_delay(PARKING_DELAY)
         .max_delay_in_memory(PARKING_DELAY / 2);
-    let inbox = builder
+    let builder = builder
         .retry(retry)
         .lease(Duration::from_secs(4))
         .poll_interval(Duration::from_millis(250))
         .relay(broker.publisher())
-        .state(replica)
-        .migrate_on_start()
-        .build()
-        .await?;
+        .state(replica);
+    until_input_closes(builder).await
+}
+
+async fn until_input_closes<Db: InboxDatabase>(builder: InboxBuilder<Db>) -> Result {
+    tracing_subscriber::fmt()
+        .with_env_filter(LOG_FILTER)
+        .with_writer(io::stderr)
+        .init();
+    let inbox = builder.migrate_on_start().build().await?;
     println!("ready");
     let input = tokio::task::spawn_blocking(|| io::read_to_string(io::stdin()));
     inbox.run_until(async { drop(input.await) }).await;
