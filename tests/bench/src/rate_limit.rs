@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use sqlx::PgPool;
 use tokio::time::sleep;
 
-use self::provider::Provider;
+use self::provider::{Provider, Quota};
 pub(crate) use self::replica::{JOB, work};
 use self::replica::{Job, Replica};
 use crate::database::{Database, Path};
@@ -17,7 +17,7 @@ use crate::{Result, ledger};
 
 const ABOUT: &str = "\
 Three processes with the default settings share one limit, on PostgreSQL on loopback. Their messages call a mock
-service, which refuses any call above the limit in a sliding window of one second. A run has four phases of 8 seconds.
+service, which refuses any call above the limit in a sliding window of its period. A run has four phases of 8 seconds.
 The first begins with the backlog's arrival, the second with a deploy of one process, the third with a kill and a
 restart, and the fourth is undisturbed. Finally, the service answers with a `Retry-After` of 3 seconds.
 
@@ -39,8 +39,22 @@ pub(crate) fn part(database: &Database) -> Part<'_> {
         Row::new(
             name,
             description,
-            measure(database, per_second, messages, calls),
+            measure(
+                database,
+                Quota {
+                    calls: per_second,
+                    seconds: 1,
+                    keys: 0,
+                },
+                messages,
+                calls,
+            ),
         )
+    };
+    let by_key = Quota {
+        calls: 1,
+        seconds: 4,
+        keys: 1_000,
     };
     Part {
         name: "limits",
@@ -54,24 +68,20 @@ pub(crate) fn part(database: &Database) -> Part<'_> {
             row("limit-100", "100 calls a second, 10,000 messages", 100, 10_000, 1),
             row("limit-1000", "1,000 calls a second, 150,000 messages", 1_000, 150_000, 1),
             row("limit-1000-steps", "1,000 calls a second, 15,000 messages with 20 calls each", 1_000, 15_000, 20),
+            Row::new("limit-keys", "1,000 keys with a call every 4 seconds each, 15,000 messages", measure(database, by_key, 15_000, 1)),
         ],
     }
 }
 
-async fn measure(
-    database: &Database,
-    per_second: u32,
-    messages: usize,
-    calls: u32,
-) -> Result<String> {
+async fn measure(database: &Database, quota: Quota, messages: usize, calls: u32) -> Result<String> {
     database.empty().await?;
     let pool = database.pool(Path::Direct, 1).await?;
-    let provider = Provider::start(per_second).await?;
+    let provider = Provider::start(quota).await?;
     let start = async |messages| {
         let provider = provider.address();
         Replica::start(&Job {
             provider,
-            per_second,
+            quota,
             messages,
             calls,
         })
@@ -101,9 +111,12 @@ async fn measure(
     let (calls_before, transactions_before) = (provider.counts(), transactions(&pool).await?);
     sleep(PHASE).await;
     let (calls, transactions) = (provider.counts(), transactions(&pool).await?);
-    let quota = f64::from(per_second) * began.elapsed().as_secs_f64();
+    let allowed = quota.per_second() * began.elapsed().as_secs_f64();
 
-    let ignored = provider.ask_for_a_wait().await?;
+    let ignored = match quota.keys {
+        0 => provider.ask_for_a_wait().await?.to_string(),
+        _ => "–".to_owned(),
+    };
     for replica in [third, new, restarted] {
         replica.stop().await?;
     }
@@ -115,7 +128,7 @@ async fn measure(
         / f64::from(calls.allowed - calls_before.allowed);
     Ok(format!(
         "{:.1}% | {:.2}% | {per_call:.1} | {ignored}",
-        100.0 * f64::from(calls.allowed) / quota,
+        100.0 * f64::from(calls.allowed) / allowed,
         100.0 * f64::from(calls.refused) / f64::from(calls.allowed + calls.refused),
     ))
 }

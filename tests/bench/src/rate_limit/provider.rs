@@ -1,11 +1,12 @@
 //! A service with a quota. A call is one UDP datagram on loopback, so that the service takes little CPU time.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use inbox_runtime::HandlerError;
+use serde::{Deserialize, Serialize};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -22,6 +23,25 @@ const ALLOWED: u8 = 0;
 const REFUSED: u8 = 1;
 const MUST_WAIT: u8 = 2;
 
+/// How many calls each key may make in a period.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Quota {
+    pub(super) calls: u32,
+    pub(super) seconds: u32,
+    /// Zero for a limit without keys.
+    pub(super) keys: u32,
+}
+
+impl Quota {
+    pub(super) fn period(self) -> Duration {
+        Duration::from_secs(self.seconds.into())
+    }
+
+    pub(super) fn per_second(self) -> f64 {
+        f64::from(self.calls * self.keys.max(1)) / f64::from(self.seconds)
+    }
+}
+
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Counts {
     pub(super) allowed: u32,
@@ -33,8 +53,8 @@ pub(super) struct Counts {
 #[derive(Default)]
 struct State {
     counts: Counts,
-    /// The times of the allowed calls in the last second.
-    window: VecDeque<Instant>,
+    /// The times of the allowed calls in the last period, by key.
+    windows: HashMap<u32, VecDeque<Instant>>,
     asks_for_wait: bool,
 }
 
@@ -45,14 +65,16 @@ pub(super) struct Provider {
 }
 
 impl Provider {
-    pub(super) async fn start(per_second: u32) -> Result<Self> {
+    pub(super) async fn start(quota: Quota) -> Result<Self> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let (address, state) = (socket.local_addr()?, Arc::<Mutex<State>>::default());
         let (mut task, shared) = (JoinSet::new(), Arc::clone(&state));
         task.spawn(async move {
             loop {
-                let (_, caller) = socket.recv_from(&mut [0]).await?;
-                let response = lock(&shared).respond(per_second, Instant::now());
+                let mut key = [0; 4];
+                let (_, caller) = socket.recv_from(&mut key).await?;
+                let response =
+                    lock(&shared).respond(quota, u32::from_be_bytes(key), Instant::now());
                 socket.send_to(&[response], caller).await?;
             }
         });
@@ -86,18 +108,18 @@ impl Provider {
 }
 
 impl State {
-    fn respond(&mut self, per_second: u32, now: Instant) -> u8 {
-        while self
-            .window
-            .pop_front_if(|at| now - *at >= Duration::from_secs(1))
+    fn respond(&mut self, quota: Quota, key: u32, now: Instant) -> u8 {
+        let window = self.windows.entry(key).or_default();
+        while window
+            .pop_front_if(|at| now - *at >= quota.period())
             .is_some()
         {}
         let (count, response) = if self.asks_for_wait {
             (&mut self.counts.throttled, MUST_WAIT)
-        } else if self.window.len() >= per_second as usize {
+        } else if window.len() >= quota.calls as usize {
             (&mut self.counts.refused, REFUSED)
         } else {
-            self.window.push_back(now);
+            window.push_back(now);
             (&mut self.counts.allowed, ALLOWED)
         };
         *count += 1;
@@ -106,9 +128,9 @@ impl State {
 }
 
 /// Calls the provider at `address`.
-pub(super) async fn call(address: SocketAddr) -> std::result::Result<(), HandlerError> {
+pub(super) async fn call(address: SocketAddr, key: u32) -> std::result::Result<(), HandlerError> {
     let (socket, mut response) = (UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?, [0]);
-    socket.send_to(&[0], address).await?;
+    socket.send_to(&key.to_be_bytes(), address).await?;
     socket.recv(&mut response).await?;
     match response {
         [ALLOWED] => Ok(()),
@@ -128,8 +150,17 @@ mod tests {
     #[test]
     fn a_call_is_refused_if_the_last_second_has_used_the_quota() {
         let (mut state, start) = (State::default(), Instant::now());
-        let responses = [0, 900, 999, 1_000, 1_899]
-            .map(|at| state.respond(2, start + Duration::from_millis(at)));
+        let responses = [0, 900, 999, 1_000, 1_899].map(|at| {
+            state.respond(
+                Quota {
+                    calls: 2,
+                    seconds: 1,
+                    keys: 0,
+                },
+                0,
+                start + Duration::from_millis(at),
+            )
+        });
         assert_eq!(responses, [ALLOWED, ALLOWED, REFUSED, ALLOWED, REFUSED]);
     }
 }

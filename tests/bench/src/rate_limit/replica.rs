@@ -10,7 +10,7 @@ use sqlx::Postgres;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 
-use super::provider::{LIMIT, call};
+use super::provider::{LIMIT, Quota, call};
 use crate::database::{DATABASE, address};
 use crate::framework::{POOL, SOURCE};
 use crate::ledger::postgres::charge;
@@ -24,7 +24,7 @@ pub(crate) const JOB: &str = "INBOX_BENCH_REPLICA_JOB";
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Job {
     pub(super) provider: SocketAddr,
-    pub(super) per_second: u32,
+    pub(super) quota: Quota,
     /// The number of messages in this replica's own source.
     pub(super) messages: usize,
     /// The number of calls that each message makes.
@@ -78,7 +78,7 @@ pub(crate) async fn work(job: &str) -> Result<()> {
         ledger::connect::<Postgres>(address("POSTGRES_URL")?.database(DATABASE), POOL).await?;
     let inbox = Inbox::builder(pool)
         .source(SOURCE, source.clone())
-        .rate_limit(LIMIT, Rate::per_second(job.per_second))
+        .rate_limit(LIMIT, Rate::new(job.quota.calls, job.quota.period()))
         .register(calling::handler())
         .state(job);
     let inbox = inbox.build().await?;
@@ -94,11 +94,13 @@ async fn calling(
     id: MessageId,
     State(job): State<Job>,
 ) -> std::result::Result<(), HandlerError> {
+    let key = u32::try_from(order.account)?.checked_rem(job.quota.keys);
+    let (text, limited) = (key.map(|it| it.to_string()), steps.limited(LIMIT));
+    let limited = text.as_ref().map_or(limited, |it| limited.key(it));
     for number in 0..job.calls {
         let name = format!("call-{number}");
-        steps
-            .limited(LIMIT)
-            .run(&name, |_| call(job.provider))
+        limited
+            .run(&name, |_| call(job.provider, key.unwrap_or(0)))
             .await?;
     }
     let mut tx = steps.begin().await;
