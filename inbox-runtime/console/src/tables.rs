@@ -360,17 +360,15 @@ pub(super) fn holds(status: &Status) -> Table {
 }
 
 pub(super) fn schedules(schedules: &[Schedule]) -> Table {
+    let exact = |time: Option<_>| time.map_or(Empty, |at| Cell::text(format::timestamp(at)));
     let rows = schedules.iter().map(|schedule| {
         [
             ("consumer", Cell::text(&schedule.consumer)),
             ("schedule", Cell::text(&schedule.name)),
             ("expression", Cell::text(&schedule.expression)),
-            (
-                "last tick",
-                schedule
-                    .last_tick
-                    .map_or(Empty, |at| Cell::text(format::timestamp(at))),
-            ),
+            ("last tick", exact(schedule.last_tick)),
+            ("skipped from", exact(schedule.first_skipped)),
+            ("skipped to", exact(schedule.last_skipped)),
         ]
     });
     Table::new("Schedules", "None.", rows)

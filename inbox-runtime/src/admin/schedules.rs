@@ -42,6 +42,12 @@ pub struct Schedule {
     /// The last tick that the consumer has processed. An operator's run counts only if it was for a tick.
     #[serde(with = "crate::serde_time")]
     pub last_tick: Option<SystemTime>,
+    /// The first of the ticks that were too old to run when the schedule last resumed after any.
+    #[serde(with = "crate::serde_time")]
+    pub first_skipped: Option<SystemTime>,
+    /// The last of those ticks. An operator may have run some of them since.
+    #[serde(with = "crate::serde_time")]
+    pub last_skipped: Option<SystemTime>,
     #[serde(skip)]
     scope: String,
     #[serde(skip)]
@@ -240,8 +246,8 @@ async fn read_schedules<Db: InboxDatabase>(
             let marks = marks.unwrap_or_default();
             let latest = marks.schedules.iter().max_by_key(|(_, mark)| mark.seen_at);
             // A retired consumer has a form that is no schedule.
-            let Some((expression, _)) =
-                latest.filter(|(form, _)| Cron::of_form(&found.name, form).is_some())
+            let Some((expression, cron)) =
+                latest.and_then(|(form, _)| Some((form, Cron::of_form(&found.name, form)?)))
             else {
                 continue;
             };
@@ -254,6 +260,8 @@ async fn read_schedules<Db: InboxDatabase>(
                     last_tick: ConsumerRows::<Db>::new(conn, statements)
                         .last_tick_of(&record, &found.name)
                         .await?,
+                    first_skipped: marks.skipped.and_then(|it| cron.tick_after(it.after)),
+                    last_skipped: marks.skipped.and_then(|it| cron.tick_before(it.until)),
                     consumer: record.name.clone(),
                     name: found.name,
                     source: found.source,

@@ -154,6 +154,16 @@ impl Cron {
             .ok()
     }
 
+    /// Returns the last tick before `time`.
+    #[cfg(feature = "admin")]
+    pub(crate) fn tick_before(&self, time: SystemTime) -> Option<SystemTime> {
+        self.schedule()
+            .ok()?
+            .before(timestamp(time)?)?
+            .try_into()
+            .ok()
+    }
+
     /// Reads a [`form`](Self::form). Neither part depends on its case.
     #[cfg(feature = "admin")]
     pub(crate) fn of_form(name: &str, form: &str) -> Option<Self> {

@@ -122,6 +122,8 @@ on_each_database!(
         running.stop().await;
         assert_eq!(sandbox.run_by("billing").await, expected);
         let schedules = admin.schedules().await.unwrap();
+        let skipped = [schedules[0].first_skipped, schedules[0].last_skipped];
+        assert_eq!(skipped, [4, 2].map(|days| Some(nightly.last - days * DAY)));
         assert!(
             schedules
                 .iter()
