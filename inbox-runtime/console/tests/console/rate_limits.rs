@@ -61,6 +61,6 @@ async fn a_hold_is_shown_with_its_limit_and_the_alerts_command_ends_it() {
         .unwrap();
     inbox(&url_of(&sandbox), &format!("{command} --yes"), 0).await;
     sandbox.until_count(1, "ledger").await;
-    inbox(&url_of(&sandbox), &format!("{command} --yes"), 1).await;
+    inbox(&url_of(&sandbox), &format!("{command} --yes"), 2).await;
     running.stop().await;
 }

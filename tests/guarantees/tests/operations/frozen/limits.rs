@@ -76,6 +76,7 @@ on_each_database_tiered!(
             .retention(Retention::default().purge(None));
         let (running, admin) = (inbox.fast_polls().start().await, sandbox.admin().await);
         sandbox.until_count(2, "ledger").await;
+        calls.lock().unwrap().sort();
         assert_eq!(*calls.lock().unwrap(), ["2@a", "3@a"]);
         admin.end_hold("provider", Some("b")).await.unwrap();
         sandbox.until_count(3, "ledger").await;

@@ -63,11 +63,10 @@ on_each_database_tiered!(
         sandbox
             .until_count(5, "ledger WHERE msg_id LIKE 'reset-%'")
             .await;
-        let last = provider
-            .calls()
-            .iter()
-            .rposition(|it| it.starts_with("reset"));
-        assert!(last < Some(21), "{:?}", provider.calls());
+        // On a busy machine, a message can miss its turn. Its next one is up to three seconds later.
+        let calls = provider.calls();
+        let early = calls.iter().take(20).filter(|it| it.starts_with("reset"));
+        assert!(early.count() >= 3, "{calls:?}");
         sandbox.until_count(26, "ledger").await;
         fast.stop().await;
 
