@@ -68,7 +68,6 @@ pub(super) fn assemble<Db: InboxDatabase>(
     let standbys = config.durability().required();
     let due = due_work(&config);
     let queue = queue(&config, &due);
-    let with_steps = config.max_calls(config.specs()).max(concurrency.get());
     let (to_store, arrivals) = mpsc::unbounded_channel();
     let hooked = config
         .handlers
@@ -166,7 +165,7 @@ pub(super) fn assemble<Db: InboxDatabase>(
         classifiers: config.classifiers,
         propagated_headers: config.propagated_headers,
         rate_limits: RateLimits::new(config.rate_limits),
-        steps: StepWriters::new(with_steps),
+        steps: StepWriters::default(),
         sessions: Sessions::new(
             config.pool.clone(),
             Arc::clone(&session_config),
@@ -331,7 +330,10 @@ fn due_work<Db: InboxDatabase>(config: &Config<Db>) -> DueWork {
             retries: DueRows::default(),
         }
     };
-    DueWork::new(config.consumers().into_iter().map(lane).collect())
+    DueWork::new(
+        config.consumers().into_iter().map(lane).collect(),
+        config.settings.poll_interval,
+    )
 }
 
 fn queue<Db: InboxDatabase>(config: &Config<Db>, due: &DueWork) -> Arc<Queue<Job<Db>>> {

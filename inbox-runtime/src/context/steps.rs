@@ -21,17 +21,13 @@ pub(crate) struct StepWriters {
     pub(crate) writes: Writer<Arc<StepWrite>, Written>,
 }
 
-impl StepWriters {
-    /// Creates the writers for this many handlers with steps at a time.
-    ///
+impl Default for StepWriters {
     /// With one turn, a request would usually wait for a whole group before its own, and a frozen connection would stop
-    /// all steps. More than two make the groups smaller, and take sessions from the handlers' transactions. A few
-    /// handlers form no groups, so they would only wait for each other's turns.
-    pub(crate) fn new(handlers: usize) -> Self {
-        let turns = if handlers <= 6 { handlers.max(2) } else { 2 };
+    /// all steps. More turns make the groups smaller, and take sessions from the handlers' transactions.
+    fn default() -> Self {
         Self {
-            probes: Writer::new(turns),
-            writes: Writer::new(turns),
+            probes: Writer::new(2),
+            writes: Writer::new(2),
         }
     }
 }

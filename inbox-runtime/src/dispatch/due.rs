@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -20,6 +20,7 @@ pub(crate) struct DueWork {
     pub(crate) wake_leaser: Arc<Notify>,
     /// Wakes the poller when this process has written a message that is due later.
     pub(crate) scheduled: Notify,
+    poll_interval: Duration,
     /// The horizon of the last poll, and when that poll ended.
     horizon: Mutex<Option<(Position, Instant)>>,
 }
@@ -57,13 +58,14 @@ impl DueLane {
 }
 
 impl DueWork {
-    pub(crate) fn new(lanes: Vec<DueLane>) -> Self {
+    pub(crate) fn new(lanes: Vec<DueLane>, poll_interval: Duration) -> Self {
         Self {
             lanes,
             has_stale: Flag::default(),
             needs_full_poll: Flag::default(),
             wake_leaser: Arc::default(),
             scheduled: Notify::new(),
+            poll_interval,
             horizon: Mutex::new(None),
         }
     }
@@ -94,6 +96,13 @@ impl DueWork {
     pub(crate) fn record_due(&self, rows: &DueRows) {
         rows.is_due.raise();
         self.wake_leaser.notify_one();
+    }
+
+    /// Wakes the poller for a message that is due after `delay`, unless its next poll is in time anyway.
+    pub(crate) fn record_delayed(&self, delay: Duration) {
+        if delay <= self.poll_interval {
+            self.scheduled.notify_one();
+        }
     }
 
     pub(crate) fn record_stale(&self) {
@@ -161,5 +170,22 @@ impl Flag {
 
     pub(crate) fn take(&self) -> bool {
         self.0.swap(false, Ordering::SeqCst)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn only_a_message_that_is_due_before_the_next_poll_wakes_the_poller() {
+        let due = DueWork::new(Vec::new(), Duration::from_secs(1));
+        for (millis, wakes) in [(0, true), (1001, false), (1000, true), (60_000, false)] {
+            due.record_delayed(Duration::from_millis(millis));
+            let woken = due.scheduled.notified().now_or_never();
+            assert_eq!(woken.is_some(), wakes, "{millis} ms");
+        }
     }
 }

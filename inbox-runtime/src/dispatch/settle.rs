@@ -172,7 +172,7 @@ impl<'d, Db: InboxDatabase> Settler<'d, Db> {
         let (handler, age, wait) = (&subscriber.handler, job.since().elapsed(), job.delay(delay));
         let outcome = park(&mut self.conn, handler, job.message(), id, age, wait).await;
         match outcome {
-            Ok(_) => self.dispatcher.due.scheduled.notify_one(),
+            Ok(_) => self.dispatcher.due.record_delayed(delay),
             Err(Retry::ALONE) => {}
             Err(_) => job.park_until = Instant::now().checked_add(delay),
         }

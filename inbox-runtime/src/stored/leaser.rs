@@ -279,7 +279,11 @@ impl<Db: InboxDatabase> Leaser<Db> {
                 }
             }
         }
-        let has_released = alike.keys().any(|(end, _)| end.is_release());
+        let delays = alike.keys().filter_map(|(end, _)| match end {
+            Settlement::Release { delay, .. } => Some(delay.map_or(Duration::ZERO, |it| it.time)),
+            Settlement::Finish | Settlement::Done => None,
+        });
+        let shortest_delay = delays.min();
         let leased = match leases.is_empty() {
             true => Vec::new(),
             false => rows.still_leased(&leases).await?,
@@ -294,8 +298,8 @@ impl<Db: InboxDatabase> Leaser<Db> {
         if self.in_doubt.take().is_some() {
             self.dispatcher.due.needs_full_poll.raise();
             self.dispatcher.due.scheduled.notify_one();
-        } else if has_released {
-            self.dispatcher.due.scheduled.notify_one();
+        } else if let Some(delay) = shortest_delay {
+            self.dispatcher.due.record_delayed(delay);
         }
         Ok(())
     }

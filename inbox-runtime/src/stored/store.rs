@@ -154,8 +154,10 @@ async fn store<Db: InboxDatabase>(settler: &mut Settler<'_, Db>, batch: &mut Vec
                     .cx
                     .hook
                     .reach(FailPoint::AfterStore, arrival.placement.id.as_str());
-                if arrival.placement.not_before.is_some() || arrival.job.parked_retry().is_some() {
+                if arrival.placement.not_before.is_some() {
                     dispatcher.due.scheduled.notify_one();
+                } else if let Some(retry) = arrival.job.parked_retry() {
+                    dispatcher.due.record_delayed(retry.delay.time);
                 }
                 Ok(
                     match arrival.placement.is_parked && arrival.job.target.absent().is_none() {
