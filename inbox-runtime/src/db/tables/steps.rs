@@ -3,6 +3,7 @@
 //! Such a row stays after its lease has ended, because a call that failed may still have had its effect. A message with
 //! any row here has *begun*, and must keep its consumer and id, from which its idempotency keys are derived.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -297,18 +298,28 @@ pub(in crate::db) async fn without_call<Db: Dialect>(
         &Db::table_names(statements).steps,
         is_expired::<Db>(max_lease),
     );
-    let selects = Vec::from_iter(steps.iter().map(|(number, key)| {
-        let [id, consumer, step] = key.parts().map(Db::text_literal);
+    // Planning costs more than running, so steps share a SELECT. The server looks up each combination of its lists.
+    let selects = Vec::from_iter(steps.chunks(16).map(|steps| {
+        let [ids, consumers, names] = [0, 1, 2].map(|part| {
+            let values = BTreeSet::from_iter(steps.iter().map(|(_, key)| key.parts()[part]));
+            list(values, Db::text_literal)
+        });
         format!(
-            "SELECT {number} AS number FROM {table} WHERE message_id = {id} AND consumer_name = {consumer} \
-             AND step = {step} AND (result IS NOT NULL OR NOT ({is_expired}))"
+            "SELECT {KEY_COLUMNS}, step FROM {table} WHERE message_id IN ({ids}) AND consumer_name IN ({consumers}) \
+             AND step IN ({names}) AND (result IS NOT NULL OR NOT ({is_expired}))"
         )
     }));
     if selects.is_empty() {
         return Ok(Vec::new());
     }
-    let rows = all_rows::<Db>(conn, selects.join(" UNION ALL ")).await?;
-    rows.iter().map(|row| row.integer(0)).collect()
+    let mut found = BTreeSet::new();
+    for row in all_rows::<Db>(conn, selects.join("; ")).await? {
+        found.insert([row.text(0)?, row.text(1)?, row.text(2)?]);
+    }
+    let steps = steps
+        .iter()
+        .filter(|(_, key)| found.contains(&key.parts().map(str::to_owned)));
+    Ok(steps.map(|(number, _)| *number).collect())
 }
 
 /// Returns an upsert that locks a step's row and leases it if possible, and a SELECT for [`StepState::read`].
