@@ -23,8 +23,8 @@ restart, and the fourth is undisturbed. Finally, the service answers with a `Ret
 
 The quota and the refusals cover the four phases. The transactions are those of the fourth, including rollbacks, polls
 and reports. The last column counts the calls that arrived between the first `Retry-After` and the end of that wait.
-At 1,000 calls a second, the steps themselves can use up a small machine: compare the row `calls-1000`. Each row is a
-single run, so it has no spread.";
+The steps and the parking of a backlog can use up a small machine: compare the row `calls-1000`. On two cores, that
+limits the rows with 100 calls a second or more. Each row is a single run, so it has no spread.";
 
 const PHASE: Duration = Duration::from_secs(8);
 
@@ -53,7 +53,7 @@ pub(crate) fn part(database: &Database) -> Part<'_> {
     };
     let by_key = Quota {
         calls: 1,
-        seconds: 4,
+        seconds: 8,
         keys: 1_000,
     };
     Part {
@@ -68,7 +68,7 @@ pub(crate) fn part(database: &Database) -> Part<'_> {
             row("limit-100", "100 calls a second, 10,000 messages", 100, 10_000, 1),
             row("limit-1000", "1,000 calls a second, 150,000 messages", 1_000, 150_000, 1),
             row("limit-1000-steps", "1,000 calls a second, 15,000 messages with 20 calls each", 1_000, 15_000, 20),
-            Row::new("limit-keys", "1,000 keys with a call every 4 seconds each, 15,000 messages", measure(database, by_key, 15_000, 1)),
+            Row::new("limit-keys", "1,000 keys with a call every 8 seconds each, 6,000 messages", measure(database, by_key, 6_000, 1)),
         ],
     }
 }
