@@ -75,7 +75,9 @@ impl<'s, Db: Database> LimitedSteps<'s, Db> {
             ..self
         }
     }
+}
 
+impl<Db: Database> LimitedSteps<'_, Db> {
     /// Runs a step like [`Steps::run`], but waits for a permit before `call`.
     ///
     /// # Errors

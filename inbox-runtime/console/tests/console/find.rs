@@ -245,7 +245,7 @@ on_each_database_tiered!(
             asked(
                 url,
                 "processed rerun --all-consumers --tenant acme --rerun-id 1 --reason vat --yes",
-                0
+                1
             )
             .await["changed"],
             0
