@@ -241,14 +241,11 @@ on_each_database_tiered!(
             matches!(replay, Err(AdminError::Erased { .. })),
             "{replay:?}"
         );
-        assert_eq!(
-            asked(
-                url,
-                "processed rerun --all-consumers --tenant acme --rerun-id 1 --reason vat --yes",
-                1
-            )
-            .await["changed"],
-            0
+        let rerun = "processed rerun --all-consumers --tenant acme --rerun-id 1 --reason vat --yes";
+        let said = inbox(url, rerun, 1).await;
+        assert!(
+            said.contains("queued 0 messages") && said.contains("no longer has the payload of 2"),
+            "{said}"
         );
         // After its claim has expired, only the erased row identifies a copy.
         Db::run(
