@@ -321,7 +321,8 @@ async fn a_missing_privilege_is_rejected_on_mysql() {
         "CREATE USER {user} IDENTIFIED BY 'u'; GRANT SELECT, INSERT, UPDATE ON * TO {user};
          GRANT DELETE ON inbox_processed_messages TO {user}; GRANT DELETE ON inbox_attempts TO {user};
          GRANT DELETE ON inbox_outbox TO {user}; GRANT DELETE ON inbox_steps TO {user};
-         GRANT DELETE ON inbox_reports TO {user}; GRANT DELETE ON inbox_dead_letters TO {user}"
+         GRANT DELETE ON inbox_reports TO {user}; GRANT DELETE ON inbox_dead_letters TO {user};
+         GRANT DELETE ON inbox_limits TO {user}; GRANT DELETE ON inbox_limit_waits TO {user}"
     );
     sandbox.run(&grant).await;
     let options: MySqlConnectOptions = sandbox.url.parse().unwrap();
